@@ -149,7 +149,7 @@ class ActorClass(Makes[T, P]):
         )
         check_options(options, ACTOR_OPTIONS, f"the remote class {cls.__name__}")
         if options.get("get_if_exists") and not options.get("name"):
-            raise ValueError(f"get_if_exists=True of the remote class {cls.__name__} needs a name by which to look")
+            raise ValueError(f"get_if_exists=True of the remote class {cls.__name__} needs a name: add name=...")
         placing_of(options, resource_needs(options, 0.0), f"the remote class {cls.__name__}")
         known = self._ftray_definition.facts or ClassFacts(cls)
         actor_facts.out_of_order(options, known.asynchronous, cls.__name__)
@@ -458,7 +458,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     """
     core = get_core()
     if not isinstance(name, str) or not name:
-        raise UsageValueError("get_actor takes the name of an actor")
+        raise UsageValueError(f"get_actor takes the name of an actor as a non-empty string, not {name!r:.80}")
     if namespace is not None and not isinstance(namespace, str):
         raise UsageValueError(f"namespace must be a string or None, not {namespace!r:.80}")
     wanted = core.runtime.namespace if namespace is None else namespace
@@ -540,7 +540,7 @@ def current_actor(core: Core) -> ActorHandle:
     worker = core.worker_state
     creation = worker.creation if worker is not None else None
     if worker is None or creation is None:
-        raise RuntimeError("current_actor is for methods of actors")
+        raise RuntimeError("current_actor is available only in the methods of actors, and this code runs outside one")
     facts = HandleFacts(
         creation.class_name,
         ClassFacts(worker.actor_class).methods,
@@ -551,7 +551,7 @@ def current_actor(core: Core) -> ActorHandle:
     )
     record = ask_gcs(core, "current_actor", core.gcs.actor, worker.actor_id)
     if record is None:
-        raise RuntimeError("the GCS does not know this actor any more")
+        raise RuntimeError("current_actor is not available: the GCS no longer has a record of this actor")
     return _new_handle(core, record, _handle_owner(creation), creation.owner_endpoint, facts)
 
 
@@ -560,7 +560,7 @@ def list_named_actors(all_namespaces: bool = False) -> list[Any]:
     core = running_core()
     records = ask_gcs(core, "list_named_actors()", core.gcs.actors)
     if records is None:
-        raise ActorDiedError("no GCS answers")
+        raise ActorDiedError("the named actors could not be listed: the GCS is unreachable")
     live = [r for r in records if r.name and r.state != ActorState.DEAD]
     if all_namespaces:
         return [{"name": r.name, "namespace": r.namespace} for r in live]
@@ -584,7 +584,7 @@ def exit_actor() -> None:
     """
     worker = running_core().worker_state
     if worker is None or worker.actor is None:
-        raise also(RuntimeError, TypeError)("exit_actor is for methods of actors")
+        raise also(RuntimeError, TypeError)("exit_actor can be called only in the methods of actors")
     worker.request_exit("exit_actor was called")
     thread = system.current_thread()
     if current_task.get() is None and thread is not system.main_thread() and not thread.name.startswith(OWN_THREADS):

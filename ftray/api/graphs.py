@@ -96,7 +96,7 @@ class DAGNode:
         return self._last
 
     def clear_cache(self) -> None:
-        """Drops those results."""
+        """Drops the results that `execute(_ray_cache_refs=True)` has kept."""
         self._last = {}
 
     def _ordered(self) -> list[DAGNode]:
@@ -193,7 +193,7 @@ class UnboundMethod:
         self._options = options
 
     def options(self, **options: Any) -> UnboundMethod:
-        """Raises TypeError or ValueError."""
+        """Returns the method with other options. Raises TypeError or ValueError for an invalid option."""
         check_options(options, METHOD_OPTIONS, f"the method {self._name}")
         return UnboundMethod(self._actor, self._name, {**self._options, **options})
 
@@ -258,7 +258,8 @@ class _ReturnNode(DAGNode):
 
 
 class MultiOutputNode(DAGNode):
-    """Several nodes as one, whose result is the list of theirs. Raises ValueError unless given a list or tuple."""
+    """A node whose result is the list of the results of several nodes. Raises ValueError unless given a list or
+    tuple."""
 
     def __init__(self, args: Sequence[DAGNode]) -> None:
         if not isinstance(args, list | tuple):
@@ -349,13 +350,13 @@ class CompiledDAG:
         self._nodes = nodes
 
     def execute(self, /, *args: Any, **kwargs: Any) -> Any:
-        """As `DAGNode.execute`. Raises ValueError after `teardown`."""
+        """Executes the graph, as `DAGNode.execute` does. Raises ValueError after `teardown`."""
         if not self._nodes:
             raise UsageValueError("this graph has been torn down: call experimental_compile() again")
         return _run(self._nodes, DAGInputData(*args, **kwargs))[self._nodes[-1]]
 
     async def execute_async(self, /, *args: Any, **kwargs: Any) -> Any:
-        """As `execute`. Await the returned references for their values."""
+        """Executes the graph, as `execute` does. Await the returned references for their values."""
         return self.execute(*args, **kwargs)
 
     def teardown(self, kill_actors: bool = False) -> None:

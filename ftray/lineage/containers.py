@@ -31,7 +31,7 @@ class Containers:
         self._entries = entries
         self._slice_bytes = slice_bytes
         self.known: dict[bytes, tuple[int, bool]] = {}
-        """By container: its number of pointers at the last review, and whether it has been examined with these."""
+        """Each container's number of pointers at the last review, and whether it was examined with that number."""
 
     def add(self, container_id: bytes) -> None:
         self.known[container_id] = (-1, False)
@@ -83,7 +83,7 @@ class Containers:
 
 
 def _count(container_id: bytes) -> int:
-    """The number of its task's returns, which a container follows."""
+    """The number of returns of a container's task. The container's index comes right after theirs."""
     return int.from_bytes(container_id[TASK_ID_BYTES:], "little")
 
 

@@ -21,7 +21,7 @@ class Wake(Struct, frozen=True):
 
 
 class ScheduleSearch(Struct, frozen=True):
-    """Call `Reconstruction.start_search` soon. The delay lets one search cover many objects."""
+    """Effect: call `Reconstruction.start_search` soon. The delay lets one search cover many objects."""
 
 
 class SearchLater(Struct, frozen=True):

@@ -41,7 +41,7 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
 
 def not_taken_over(object_id: bytes, owner: bytes) -> FtrayError:
     """The error for an object that the successor of its crashed owner does not have."""
-    why = "its owner was killed, or died before the reference had left it in an argument or a result"
+    why = "its owner was killed, or died before it had passed the reference on in an argument or a result"
     return OwnerDiedError(object_id.hex(), why, owner=owner.hex())
 
 

@@ -31,7 +31,7 @@ class _Kept(Struct, gc=False):
     """The ids of tasks and objects, with the number of holds of each."""
     holds: int = 0
     size_bytes: int = 0
-    """0 until it counts."""
+    """The object's size once it counts towards the lineage's limit, and 0 before that."""
     contains: tuple[bytes, ...] = ()
 
 
@@ -52,7 +52,7 @@ class KeptArguments:
         self.size_bytes = 0
 
     def add(self, keeper: bytes, object_ids: Iterable[bytes]) -> None:
-        """The reference table has these holds already."""
+        """Records that the task `keeper` keeps these objects. The reference table must count its holds already."""
         for object_id in object_ids:
             if (kept := self._kept.get(object_id)) is None:
                 kept = self._kept[object_id] = _Kept()

@@ -37,9 +37,9 @@ COST_SHARE, COST_SHARE_AFTER_LOSS = 0.05, 0.5
 WINDOW_BYTES, WINDOW_TASKS = 64 << 20, 64
 """The most that is being copied at once, beyond the first task's results."""
 PAUSE_MS = Backoff(100.0, 10_000.0)
-"""After copies that could not be made."""
+"""The pause after copies that could not be made."""
 SWEEP_SHARE = 8
-"""A sweep follows one protection for every so many tasks that the last one has visited."""
+"""The next sweep is due after one protection for every `SWEEP_SHARE` tasks that the last sweep has visited."""
 
 
 class Copying(Struct, eq=False):
@@ -77,7 +77,8 @@ class Protection:
         self._work_s = 0.0
         """The time of all tasks so far."""
         self._due: list[tuple[float, int, bytes]] = []
-        """With task ids: an entry would keep its function and arguments after it has left the lineage."""
+        """The tasks that become due, by time. It has their ids, because an entry would keep its function and arguments
+        after it has left the lineage."""
         self._numbers = count()
         self._copying: dict[Copying, None] = {}
         self._pinning: dict[bytes, None] = {}
@@ -144,7 +145,7 @@ class Protection:
 
     @property
     def next_ms(self) -> float:
-        """When `take_due` has something; infinite if only an event can change that."""
+        """The time at which `take_due` will have work; infinite if only an event can change that."""
         is_full = len(self._copying) >= WINDOW_TASKS or sum(x.size_bytes for x in self._copying) >= WINDOW_BYTES
         return inf if is_full or not self._due else max(self._due[0][0], self._paused_until_ms)
 

@@ -71,11 +71,11 @@ class Reconstruction:
         self.stranded: dict[bytes, Missing] = {}
         """Objects on dead or suspect nodes that nothing has needed yet."""
         self.awaited: dict[bytes, dict[bytes, None]] = {}
-        """By unfinished task: the lost or revived objects that it is expected to reconstruct."""
+        """The lost or revived objects that each unfinished task is expected to reconstruct."""
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
-        """By unfinished task: results that moved before they were reported, each with the old and the new node."""
+        """Each unfinished task's results that moved before they were reported, with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
         self._stays_trimmed: set[bytes] = set()
         """The trimmed containers that could not be made again."""
@@ -87,7 +87,7 @@ class Reconstruction:
         self.lineage.bytes_max = lineage_bytes_max
 
     def watch_lineage(self, on_changed: Callable[[bytes, Sequence[bytes]], None]) -> None:
-        """From now on, calls back with each task that enters or leaves the lineage, and the arguments that it held."""
+        """Registers a callback for each task that enters or leaves the lineage, and the arguments that it held."""
         self._references.on_changed = on_changed
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
@@ -128,7 +128,7 @@ class Reconstruction:
         return [run.task for run in self._references.runs.values()]
 
     def _run_of(self, task: TaskRecord) -> Rerun | None:
-        """None for a first run, and for a rerun that was abandoned."""
+        """The rerun that this record belongs to; None for a first run, and for an abandoned rerun."""
         run = self._references.runs.get(task.task_id)
         return run if run is not None and run.task is (task.original or task) else None
 
@@ -196,7 +196,7 @@ class Reconstruction:
         return run.error is None and not run.closed
 
     def _needs_items_after(self, run: Rerun, index: int) -> bool:
-        """Also for stranded items, so that one lost node costs one replay."""
+        """Whether a replay must go on after this item. Stranded items count too, so one lost node costs one replay."""
         if index >= run.last_needed:
             found = self.lineage.tasks.get(run.task.task_id)
             returns = run.task.num_returns
@@ -570,8 +570,8 @@ class Reconstruction:
     def _do_without_copy(
         self, object_id: bytes, missing: Missing, unanswered: Collection[bytes], rejected: bool
     ) -> bool:
-        """False if only a later search can decide. A search reports one copy of an object, so a `rejected` one may hide
-        the right one from it."""
+        """Handles a lost object for which a search has found no copy. Returns False if only a later search can decide.
+        A search reports one copy of an object, so a `rejected` one may hide the right one from it."""
         node_id = missing.location.node_id
         why = missing.why
         if node_id in unanswered:
@@ -616,7 +616,7 @@ class Reconstruction:
         return self._reconstruct(object_id, node_id, why, provisional=True) is None
 
     def _await_item(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
-        """For an object without lineage: its task may be a generator that has not ended."""
+        """Waits for a lost object without lineage, if its task is a generator that has not ended."""
         task = self._tasks.find(object_id[:TASK_ID_BYTES])
         if task is None or task.cancelled:
             return no_lineage_error(object_id, self.lineage if self.enabled else None, node_id, why)

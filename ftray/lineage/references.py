@@ -46,23 +46,23 @@ class Rerun(Struct, eq=False):
 
     task: TaskRecord
     yielded: Yielded
-    """The items that its first run yielded."""
+    """The items that the task's first run yielded."""
     provisional: bytes | None
-    """The suspect node for whose objects it was started, until that node is dead."""
+    """The suspect node for whose objects the rerun was started, until that node is dead."""
     submitted: bool = False
     last_needed: int = 0
     closed: bool = False
     """The generator was told to stop, because nothing more was needed."""
     passed: int = 0
-    """How many results it has yielded."""
+    """The number of results that the rerun has yielded."""
     staged: dict[bytes, Resolution] = {}
     """A generator's items, until it has ended with as many as before."""
     error: FtrayError | None = None
-    """Set when a generator has yielded another number of items than before."""
+    """The error of a generator that has yielded a different number of items than in its first run."""
 
     @property
     def is_staging(self) -> bool:
-        """Whether its results count only at its end."""
+        """Whether the rerun's results become visible only when it ends."""
         return self.task.num_returns < 0 and self.yielded.complete
 
 
@@ -72,7 +72,7 @@ class Loss(Struct, eq=False):
     objects: set[bytes] = set()
     """The objects that were on the node and have not been freed."""
     inputs: dict[bytes, list[tuple[bytes, LineageEntry]]] = {}
-    """See `Lineage.inputs_at_risk`."""
+    """The inputs that the reconstruction may need (`Lineage.inputs_at_risk`)."""
     retained: dict[LineageEntry, list[bytes]] = {}
     """The inputs that each consumer holds because of this loss."""
     failed: dict[bytes, object] = {}
@@ -97,8 +97,8 @@ class LineageReferences:
         self.trimmed: set[bytes] = set()
         """The containers that may lack slices, and so cannot stand in for their tasks."""
         self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
-        """Called with a task that has entered or left the lineage or holds further arguments, and the arguments that
-        are about to be released."""
+        """The callback for a task that has entered or left the lineage or holds further arguments, and the arguments
+        that are about to be released."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -270,7 +270,7 @@ class LineageReferences:
     # --- inputs of lost objects --------------------------------------------------------------------------------------
 
     def on_lost(self, node_id: bytes, object_ids: Sequence[bytes]) -> None:
-        """These objects are on a node that is suspect or dead: holds those of their inputs that exist or are coming."""
+        """Holds the existing and pending inputs of objects whose node is suspect or dead."""
         loss = self.losses.setdefault(node_id, Loss())
         loss.objects = set(object_ids)
         loss.failed = {}

@@ -34,11 +34,11 @@ class Yielded(NamedTuple):
 
     items: int = 0
     complete: bool = True
-    """False if it was closed or has failed, so that a replay may yield more."""
+    """Whether the generator ran to its end. If it was closed or has failed, a replay may yield more items."""
 
 
 ALL_RETURNS = Yielded()
-"""For a task with a fixed number of returns."""
+"""The `Yielded` of a task with a fixed number of returns."""
 
 
 class LineageEntry(Struct, eq=False):
@@ -46,20 +46,20 @@ class LineageEntry(Struct, eq=False):
     task: Any
     size: int
     needs: tuple[bytes, ...]
-    """Arguments that it does not hold: results of other tasks in the lineage."""
+    """The arguments that the task does not pin, because other tasks in the lineage can reconstruct them."""
     yielded: Yielded
     held: set[bytes] = set()
-    """Its results that have references, and are or were stored."""
+    """The task's results that have references, and are or were stored."""
     needed_by: set[bytes] = set()
-    """Tasks in the lineage that need one of its results."""
+    """The tasks in the lineage that need a result of this one."""
     runs: bool = False
-    """It is rerunning."""
+    """Whether the task is running again."""
     keeps: tuple[bytes, ...] = ()
-    """Its other arguments, as `KeptArguments` knows them."""
+    """The arguments that the task keeps alive, as `KeptArguments` knows them."""
     is_protected: bool = False
-    """This and the following are for `protection.py`."""
+    """Whether the task's results have safe copies. This field and the following ones belong to `protection.py`."""
     pins: tuple[bytes, ...] = ()
-    """Those of `needs` that it holds."""
+    """The objects among `needs` that the task holds for the time being."""
     risk_s: float = 0.0
     since_ms: float = 0.0
     since_work_s: float = 0.0
@@ -73,14 +73,15 @@ class Lineage:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.has_unfinished = False
-        """It has tasks that a crashed owner had not finished. Nothing is evicted until they run again."""
+        """Whether the lineage has tasks that a crashed owner had not finished. Nothing is evicted until they run
+        again."""
         self.tasks: OrderedDict[bytes, LineageEntry] = OrderedDict()
         self._bytes = 0
         self._evicted: OrderedDict[bytes, None] = OrderedDict()
 
     @property
     def size_bytes(self) -> int:
-        """Of its tasks, without the objects that they hold."""
+        """The size of the lineage's tasks, without the objects that they hold."""
         return self._bytes
 
     def of(self, object_id: bytes) -> LineageEntry | None:
@@ -88,7 +89,7 @@ class Lineage:
         return self.tasks.get(object_id[:TASK_ID_BYTES])
 
     def producer(self, object_id: bytes) -> LineageEntry | None:
-        """Like `of`, for a referenced object, but only if a rerun would produce it."""
+        """The task that produced a referenced object, if a rerun of that task would produce the object again."""
         found = self.tasks.get(object_id[:TASK_ID_BYTES])
         return found if found is not None and object_id in found.held else None
 
@@ -150,7 +151,7 @@ class Lineage:
         found.needed_by = set()
 
     def evict_for_space(self, found: LineageEntry) -> list[LineageEntry]:
-        """Like `evict`, and remembers the reason."""
+        """Evicts a task as `evict` does, and remembers that the reason was lack of space."""
         gone = self.evict(found)
         self.note_evicted((found.task_id,))
         return gone

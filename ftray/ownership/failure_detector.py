@@ -84,7 +84,7 @@ class _Suspect(Struct, eq=False):
     why: str = ""
     refusals: int = 0
     word: ProcessStatus | None = None
-    """None until the node has answered the latest query."""
+    """The node's answer to the latest query about the process; None until it has answered."""
 
 
 class FailureDetector:

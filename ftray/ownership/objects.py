@@ -25,13 +25,13 @@ class ObjectState(enum.Enum):
     """What `Entry.value` holds. An exiting owner sends these numbers to its successor, so they must not change."""
 
     PENDING = 0
-    """None: the value has not arrived, or is lost and being recovered."""
+    """The value is None: it has not arrived, or is lost and being recovered."""
     INLINE = 1
     """The serialized value."""
     IN_STORE = 2
     """A `Location`."""
     FAILED = 3
-    """An exception, or a serialized one."""
+    """The value is an exception, or a serialized one."""
 
 
 PENDING: ObjectState = ObjectState.PENDING

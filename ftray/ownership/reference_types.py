@@ -30,30 +30,30 @@ class Entry(msgspec.Struct, gc=False, eq=False):
     """
 
     owner: bytes | None = None
-    """None: owned here."""
+    """The owner's worker id; None if this process owns the object."""
     owner_endpoint: str = ""
     local: int = 0
     """Live ObjectRef instances in this process."""
     submitted: int = 0
-    """Unfinished tasks submitted here that have it as an argument."""
+    """The number of this process's unfinished tasks that have the object as an argument."""
     contained: int = 0
-    """Live outer objects here whose value contains it."""
+    """The number of live objects in this process whose values contain the object."""
     handoffs: int = 0
-    """Unacknowledged replies that contain it."""
+    """The number of unacknowledged replies that contain the object."""
     covering: int = 0
     """Pending registrations that rely on this object being held here."""
     registration: int = COVERED
-    """For a borrowed entry."""
+    """The state of a borrowed entry's registration with its owner."""
     pinned: bool = False
     """Serialized out of band: never released."""
     borrowers: set[bytes] | None = None
-    """For an owned entry: ids of registered workers."""
+    """The ids of the workers that are registered as borrowers of an owned entry."""
     contains: tuple[bytes, ...] | None = None
     """Inner objects held while this entry lives."""
     covers: list[Any] | None = None
-    """While registering: the `Wait`s and outer object ids to release afterwards."""
+    """The `Wait`s and outer object ids to release when the pending registration is answered."""
     guards: set[Any] | None = None
-    """For a borrowed entry: tokens of running tasks whose submitter covers it."""
+    """The tokens of the running tasks whose submitters cover a borrowed entry."""
     state: ObjectState = PENDING
     value: Any = None
     waiters: Any = None

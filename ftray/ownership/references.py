@@ -189,7 +189,7 @@ class ReferenceTable:
             entries[object_id].submitted += 1
 
     def remove_submitted(self, object_ids: Iterable[bytes]) -> None:
-        """That task is finished, and `receive_contained` was called for what its reply contained."""
+        """Releases the arguments of a finished task. Call `receive_contained` for the references in its reply first."""
         entries = self.entries
         for object_id in object_ids:
             entry = entries.get(object_id)
@@ -379,7 +379,7 @@ class ReferenceTable:
             self.release(object_id, entry)
 
     def await_registration(self, object_ids: Iterable[bytes], then: Callable[[], None]) -> bool:
-        """True if none of these objects is registering. Else `AllRegistered` follows."""
+        """Returns True if none of these objects is registering. Otherwise `AllRegistered` follows."""
         wait = Wait(AllRegistered(then))
         for object_id in object_ids:
             if (entry := self.entries.get(object_id)) is not None and entry.registration == REGISTERING:
@@ -552,7 +552,7 @@ class ReferenceTable:
             self._release_contained(before)
 
     def release(self, object_id: bytes, entry: Entry) -> None:
-        """Call after dropping a hold. If it was the last, releases the object and its contents."""
+        """Releases an object and its contents if nothing holds it any more. Call it after dropping a hold."""
         if self._remove_if_unheld(object_id, entry) and entry.contains is not None:
             self._release_contained(entry.contains)
 

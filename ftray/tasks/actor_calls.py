@@ -45,7 +45,8 @@ _IN_QUEUE = (QUEUED, WAITING)
 
 
 class TurnState(enum.Enum):
-    """Of the turn for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at NONE."""
+    """The state of the turn for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at
+    NONE."""
 
     NONE = enum.auto()
     WANTED = enum.auto()
@@ -60,7 +61,7 @@ class Charges(Struct, eq=False):
     node_id: bytes
     task_ids: list[bytes]
     earlier: set[bytes]
-    """Those that had been cut off before."""
+    """The calls among `task_ids` that had been cut off before."""
     is_asked: bool = False
 
 
@@ -98,9 +99,9 @@ class ActorCalls:
         self.endpoint = ""
         self.cause: Any = None
         self.site: Any = None
-        """For the task log: where the linked incarnation runs."""
+        """The site of the linked incarnation, for the task log."""
         self.busy_since_s = 0.0
-        """For the job's cost: no call in flight has started before this Unix time."""
+        """A Unix time before which no call in flight has started, for the job's cost."""
         self.link: Any = None
         self.linked = -1
         """The incarnation that the link leads to. The link may still be open when the next one is alive."""
@@ -116,7 +117,7 @@ class ActorCalls:
         self.lanes: dict[str, Lane] = {}
         """The lanes of concurrency groups, created on first use."""
         self.grouped = 0
-        """How many of those in flight have a group."""
+        """The number of calls in flight that have a concurrency group."""
         self.out_of_order = False
         self.waiting: dict[bytes, TaskRecord] = {}
         """Reruns and out-of-order calls with pending arguments."""
@@ -127,19 +128,21 @@ class ActorCalls:
         self.ran = ""
         """The method running when the last incarnation died, as far as this caller knows."""
         self.stand_in: Callable[[], ActorCalls] | None = None
-        """Set if the actor is retired: gives the queue for reruns of its calls."""
+        """Returns the queue for reruns of a retired actor's calls; None unless the actor is retired."""
         self.labels: tuple[tuple[str, str], ...] = ()
-        """From the option `_labels`, in the process that created the actor."""
+        """The actor's option `_labels`, in the process that created it. Its calls have them in their `TaskOptions`."""
         self.name_kept = False
         """The GCS stores metadata for handles obtained by name, which is deleted with the actor."""
         self.durable: list[bytes] | None = None
-        """For a durable actor: the calls whose replies have arrived, which it has not been told yet."""
+        """The answered calls whose receipts a durable actor has yet to get; None if the actor is not durable."""
         self.unowned = False
-        """No handle is left here; the record is still watched for the references in the constructor's arguments."""
+        """Whether no handle is left in this process. The record is then still watched for the references in the
+        constructor's arguments."""
         self.cut_off: dict[bytes, bool] = {}
         """The calls that were in flight when a link closed, and whether each needs a turn."""
         self.charges: Charges | None = None
-        """Until it is known which of these calls had started, none goes to another process."""
+        """The calls that have paid for a closed link. None goes to another process until it is known which had
+        started."""
         self._process = b"", b""
         """The worker and node that the link leads to."""
         self.turn = TurnState.NONE
@@ -280,7 +283,7 @@ class ActorCalls:
         self.turn = TurnState.ASKED
 
     def on_turn_answered(self, number: int | None) -> None:
-        """None: this incarnation gives no turns."""
+        """Handles the actor's answer to a request for a turn. None means that this incarnation gives no turns."""
         if number is None:
             self.turn = TurnState.NONE
             self.cut_off.clear()
@@ -308,7 +311,8 @@ class ActorCalls:
                 break
 
     def _note_cut_off(self, retried: list[TaskRecord]) -> None:
-        """Either all take turns or none, since a request for a turn could overtake the others."""
+        """Notes calls that were cut off and are retried. Either all take turns or none, since a request for a turn
+        could overtake the others."""
         limited = [task for task in retried if task.retries_left >= 0]
         if limited:
             is_urgent = any(task.retries_left == 0 or task.task_id in self.cut_off for task in limited)
@@ -439,7 +443,7 @@ class ActorCalls:
 
     @property
     def takes_reruns(self) -> bool:
-        """Whether its calls can run again, on this actor or on a replacement."""
+        """Whether the actor's calls can run again, on this actor or on a replacement."""
         return self.state != DEAD or self.stand_in is not None
 
     @property

@@ -29,7 +29,7 @@ _PARKED = (DEFERRED, PAUSED, RETURNED)
 
 
 def check_tasks(dispatcher: TaskDispatcher, races: Mapping[bytes, Race], actors: Iterable[ActorCalls]) -> None:
-    """Raises AssertionError."""
+    """Raises AssertionError if a task is not where its state says."""
     table = dispatcher.tasks
     placed: set[TaskRecord] = set()
     for task, state, place in _places(dispatcher, races, actors):

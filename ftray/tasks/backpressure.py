@@ -43,7 +43,7 @@ SHARE: Final = 0.6
 SOURCE_SHARE: Final = 0.45
 """A source goes on until the request to pause has reached it."""
 MINOR_SHARE: Final = 0.2
-"""This much of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
+"""This share of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
 SPILL_BYTES_PER_US: Final = 100
 """A task is *quick* if it takes less time than spilling its data at this rate."""
 REMEMBERED_MAX: Final = 64
@@ -72,10 +72,10 @@ class Backpressure:
         self.outputs: dict[TaskRecord, _Count] = {}
         self.throttled: dict[TaskRecord, Pipeline] = {}
         self.held: dict[Pipeline, None] = {}
-        """Those with throttled tasks or paused sources, in the order in which `release` visits them."""
+        """The pipelines with throttled tasks or paused sources, in the order in which `release` visits them."""
         self._pipelines: dict[Consumer, Pipeline] = {}
         self._remembered: dict[Consumer, Pipeline] = {}
-        """The latest ones that have stalled, also while they are empty."""
+        """The latest pipelines that have stalled, also while they are empty."""
         self._changed: dict[Pipeline, None] = {}
         self._rerouted: dict[TaskRecord, None] = {}
         """Throttled tasks whose results have got new waiters."""
@@ -112,7 +112,7 @@ class Backpressure:
             self._pipelines.pop(pipeline.consumer, None)
 
     def on_readable(self, task: TaskRecord, bytes_on: Mapping[bytes, int]) -> None:
-        """`bytes_on` is the task's share of its arguments, by node."""
+        """Counts a reader that has all its arguments. `bytes_on` is the task's share of its arguments, by node."""
         if task.original is not None or task.rerun or task in self.inputs:
             return
         pipeline = self._pipeline_of(self.consumers.of_reader(task))
@@ -202,7 +202,8 @@ class Backpressure:
                 self._on_stalled(pipeline)
 
     def _patience_ms(self, pipeline: Pipeline) -> float:
-        """Once stalls have raised the budget to twice the stores, most results are spilled anyway."""
+        """The time without progress after which a pipeline stalls. It is short once stalls have raised the budget to
+        twice the stores, because most results are spilled anyway."""
         reads = pipeline.program_drops_results or pipeline.readers or pipeline.producers
         is_patient = reads and pipeline.needed_bytes < 2 * self.stored.capacity_bytes
         return (Patience.READERS_RUN if is_patient else Patience.NOTHING_RUNS) * self.stall_after_ms
@@ -281,7 +282,8 @@ class Backpressure:
     # --- tasks -------------------------------------------------------------------------------------------------------
 
     def throttles(self, task: TaskRecord, rank: Rank) -> bool:
-        """It is the turn of a task with expected results. If it is THROTTLED now, the caller pops it from its queue."""
+        """Decides whether to throttle the next task of a queue, which has expected results. If so, the caller pops
+        it."""
         if task.attempt or task.original is not None:
             return False
         was_released = task in self.outputs
@@ -374,7 +376,8 @@ class Backpressure:
                 self.held[pipeline] = self.held.pop(pipeline)  # to the back
 
     def _release_tasks(self, pipeline: Pipeline) -> Iterator[tuple[TaskRecord, Rank]]:
-        """Beyond its budget a pipeline gets one task at a time, so that each finds a CPU while it is still needed."""
+        """Releases a pipeline's throttled tasks. Beyond its budget a pipeline gets one task at a time, so that each
+        finds a CPU while it is still needed."""
         if pipeline.unread and pipeline.queue and self.consumers.of_results(pipeline.queue[0]) is None:
             self._forget_unread(pipeline)  # An iterator over its results has run dry.
         while pipeline.queue:
@@ -393,7 +396,8 @@ class Backpressure:
             yield task, rank
 
     def _input_of_next_call(self, pipeline: Pipeline) -> TaskRecord | None:
-        """An actor runs its calls in order, so the results of other throttled tasks would only wait in the store."""
+        """The throttled producer of the consuming actor's next call. An actor runs its calls in order, so the results
+        of other throttled tasks would only wait in the store."""
         calls = pipeline.consumer.actor
         if calls is None or not calls.queue:
             return None
@@ -408,7 +412,7 @@ class Backpressure:
         return None
 
     def throttled_names(self) -> tuple[str, ...]:
-        """For status: the functions that are next in the first pipelines."""
+        """The names of the functions that are next in the first held pipelines, for `ftray status`."""
         names: set[str] = set()
         for pipeline in islice(self.held, SEARCHED_MAX):
             names.update(task.function.name for task in islice(pipeline.queue, 1))

@@ -51,7 +51,7 @@ class Load(NamedTuple):
     has_backlog: bool
     """A call that is not held waits to start, or a reply waits to be written."""
     is_full: bool
-    """It could start no further call."""
+    """Whether the actor is at its concurrency limit, and can start no further call."""
 
 
 class CallTurns:
@@ -70,7 +70,7 @@ class CallTurns:
         self.wanted.append(turn)
 
     def on_retry_arrived(self, caller: bytes) -> bool:
-        """Returns whether it is the call of the current turn."""
+        """Returns whether a retry that has arrived from this caller is the call of the current turn."""
         if self.phase is not Phase.GRANTED or self.wanted[0].caller != caller:
             return False
         self._move(Phase.RUNNING)

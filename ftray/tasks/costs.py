@@ -33,10 +33,10 @@ class Attempt(Struct):
     blocked_since_ms: float | None = None
     nested_us: int = 0
     saved_us: int = 0
-    """The part of its run time that is counted already."""
+    """The part of the attempt's run time that is counted already."""
 
     def ran_us(self, start_ms: float, end_ms: float) -> int:
-        """An estimate of its run time that is not counted yet."""
+        """An estimate of the attempt's run time that is not counted yet."""
         end_ms = end_ms if self.blocked_since_ms is None else min(end_ms, self.blocked_since_ms)
         return max(0, int((end_ms - start_ms) * 1000) - self.blocked_us - self.saved_us)
 
@@ -110,7 +110,7 @@ class CostLedger:
             self._repeated_us += work.own_us + work.nested_us
 
     def add_finished(self, parent_ids: Sequence[bytes], works_us: Sequence[int]) -> None:
-        """Counts the whole time of these attempts as useful. `correct` is for those where that is wrong."""
+        """Counts the whole time of finished attempts as useful. `correct` adjusts that for the exceptions."""
         nested_us = 0
         if self.parent_id:
             nested_us = sum([us for parent_id, us in zip(parent_ids, works_us) if parent_id == self.parent_id])
@@ -118,7 +118,7 @@ class CostLedger:
         self._useful_us += sum(works_us) - nested_us
 
     def correct(self, task: TaskRecord, work_us: int) -> None:
-        """For a finished attempt that is a rerun, or may have a record."""
+        """Corrects the count of a finished attempt that is a rerun, or that may have a record."""
         if task.rerun or (task.task_id, task.attempt) in self.attempts:
             self._add_useful(task.parent_id, -work_us)
             self.add(self.ended(task, work_us), useful=not task.rerun)

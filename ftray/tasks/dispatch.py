@@ -61,21 +61,22 @@ WIDENED_FROM = 256
 """A lower `want_max` is a deliberate limit, and does not grow with the nodes."""
 RECLAIMED_EARLY_MAX = 4096
 UNNEEDED_MAX = 16
-"""So many unneeded leases in a row are returned at once. Later ones linger like any idle lease. The raylet replaces a
-lease that has ended before its owner knows, and until then would replace each returned one again, in a busy loop."""
+"""The number of unneeded leases in a row that are returned at once. Later ones linger like any idle lease. The raylet
+replaces a lease that has ended before its owner knows, and until then would replace each returned one again, in a busy
+loop."""
 LONG_US = 1e6
-"""Only longer tasks are kept from a node that will end before them."""
+"""Only tasks that take longer than this are kept from a node that will end before them."""
 RUN_STEP = 1.1
-"""Run times are rounded up to its powers, so that similar ones share a variant."""
+"""Run times are rounded up to powers of this factor, so that similar ones share a variant."""
 FAILED_ON_MAX = 3
-"""A retry stays away from the nodes of its latest failures."""
+"""A retry stays away from the nodes of this many of its latest failures."""
 
 STRAGGLES = 3.0
-"""Durations vary: uniformly distributed ones never exceed twice the mean, and one in twenty exponentially distributed
-ones exceeds three times the mean.
+"""A task is a straggler after this multiple of its function's mean time. Durations vary: uniformly distributed ones
+never exceed twice the mean, and one in twenty exponentially distributed ones exceeds three times the mean.
 """
 STRAGGLES_TICKS = 5
-"""A shorter delay is not worth a speculative attempt."""
+"""The fewest ticks after which a task is a straggler. A shorter delay is not worth a speculative attempt."""
 
 
 class Lease:
@@ -97,7 +98,7 @@ class Lease:
         self.endpoint = endpoint
         self.node_id = node_id
         self.node_lost = False
-        """It ended because of a lost node, and not because of its task."""
+        """Whether the lease ended because its node was lost, and not because of its task."""
         self.pid = pid
         self.inflight: dict[bytes, TaskRecord] = {}
         self.link: Any = None
@@ -105,10 +106,11 @@ class Lease:
         """Expected work of the tasks in flight."""
         self.blocked = False
         self.has_waited = False
-        """Its running task has released its CPU to wait, and may still wait."""
+        """Whether the running task has released its CPU to wait, and may still wait."""
         self.closing = False
         self.ending = False
-        """Its worker is about to be killed on purpose. The lease takes no tasks, and ends with the worker."""
+        """Whether the worker is about to be killed on purpose. The lease then takes no tasks, and ends with the
+        worker."""
         self.solo = False
         self.has_free_slot = False
         self.done_count = 0
@@ -116,22 +118,22 @@ class Lease:
         self.slow_ticks = 0
         """How many ticks the same task has been running."""
         self.started_ms = 0.0
-        """The first of those ticks; set by the shell."""
+        """The time of the first of the `slow_ticks`; the shell sets it."""
         self.idle_ticks = 0
         self.kill_pending = ""
-        """Why the node is about to kill its worker for lack of memory, if it is."""
+        """The reason why the worker is about to be killed, for lack of memory or a timeout; empty if it is not."""
         self.only: FunctionInfo | None = None
-        """If its worker owns objects that others hold: the only function that may run there."""
+        """The only function that may run on the worker, if the worker owns objects that others hold."""
         self.amounts: Mapping[str, float] | None = None
-        """What it holds now, if other classes may share it: its node can shrink it."""
+        """The resources that the lease holds now, if other classes may share it. Its node can shrink it."""
         self.ends_ms: float | None = None
-        """When its node will be taken away, if that is known."""
+        """The time at which the lease's node will end, if that is known."""
         self.is_last_resort = False
-        """It was granted although its node ends too early for its class."""
+        """Whether the lease was granted although its node ends too early for its class."""
         self.is_fenceable = False
         self.push_count = 0
         self.started: int | None = None
-        """Once it is fenced (`worker/submission/fences.py`): the latest push that may have started."""
+        """The latest push that may have started, once the lease is fenced (`worker/submission/fences.py`)."""
 
 
 class ClassQueue(TaskQueue):
@@ -150,9 +152,9 @@ class ClassQueue(TaskQueue):
         self.resources = dict(resources)
         self.name = name
         self.retriable = retriable
-        """Its tasks may be retried: the memory monitor kills those first."""
+        """Whether the tasks may be retried. The memory monitor kills such tasks first."""
         self.environment = ""
-        """The runtime environment of its tasks, packed."""
+        """The packed runtime environment of the tasks."""
         self.prefer = b""
         """The node that holds most of the arguments of its tasks, if that is another one."""
         self.heap_bytes = 0
@@ -160,15 +162,15 @@ class ClassQueue(TaskQueue):
         self.run_ms = 0
         """For a variant: the time that each of its tasks is expected to need."""
         self.priority = 0.0
-        """That of its next task, as last reported."""
+        """The priority of the next task, as last reported to the raylet."""
         self.spread = False
-        """Spread its tasks across the nodes."""
+        """Whether the tasks are spread across the nodes."""
         self.group = b""
-        """The placement group whose resources they request."""
+        """The placement group whose resources the tasks request."""
         self.group_removed: str | None = None
-        """Why that group was removed, if it was."""
+        """The reason why the placement group was removed; None while it exists."""
         self.where: Where | None = None
-        """Restricts the nodes that may run them."""
+        """The restriction on the nodes that may run the tasks."""
         self.base: ClassQueue | None = None
         """For a variant: its base class, with the same requirements and other preferred nodes."""
         self.speculative = False
@@ -176,17 +178,18 @@ class ClassQueue(TaskQueue):
         self.failed_on: tuple[bytes, ...] = ()
         """For a retry variant: the nodes on which its tasks have failed."""
         self.full_nodes: tuple[bytes, ...] = ()
-        """For a retry variant: the nodes that had no space for them."""
+        """For a retry variant: the nodes that had no space for its tasks."""
         self.paused: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
         """Nodes to stay away from: for all tasks of the family, and for retries (`node_failures.py`)."""
         self.leases: dict[int, Lease] = {}
         self.room: deque[Lease] = deque()
         self.want_max = 0
-        """The most leases it may hold: how many of its tasks may run at once."""
+        """The maximum number of leases, which limits how many tasks of the class run at once."""
         self.want_extra = 0
-        """So many more while it spreads over several nodes, or its tasks wait: see `_widen`, `raise_limit`."""
+        """The leases allowed beyond `want_max`, while the class uses several nodes (`_widen`) or its tasks block
+        (`raise_limit`)."""
         self.workers_max = sys.maxsize
-        """The user's own limit for the sum of both."""
+        """The user's own limit for the sum of `want_max` and `want_extra`."""
         self.want = 0
         self.sent_want = 0
         """The last `want` sent to the raylet."""
@@ -200,7 +203,8 @@ class ClassQueue(TaskQueue):
 
     @property
     def next_name(self) -> str:
-        """The function of its next task. `name` is that of its first, which may have ended long ago."""
+        """The function name of the next task. `name` is that of the class's first task, which may have ended long
+        ago."""
         return self.queue[0].function.name if self.queue else self.name
 
     @property
@@ -229,7 +233,7 @@ class TaskDispatcher:
         self.now_ms = 0.0
         """The sum of the ticks."""
         self.blocked_classes: dict[ClassQueue, None] = {}
-        """Those with blocked and queued tasks at the last tick."""
+        """The classes that had both blocked and queued tasks at the last tick."""
         self.tick_us = tick_us
         self.want_max = want_max
         self.depth_max = depth_max
@@ -238,7 +242,7 @@ class TaskDispatcher:
         self.by_id: dict[int, ClassQueue] = {}
         """The classes that are not deleted."""
         self.classes_max = CLASSES_KEPT
-        """Call `forget_idle` when there are more classes than this."""
+        """The number of classes above which the shell calls `forget_idle`."""
         self._ids = itertools.count(1)
         self.leases: dict[int, Lease] = {}
         self.pushes: list[tuple[Lease, TaskRecord]] = []
@@ -255,10 +259,10 @@ class TaskDispatcher:
         """Cancelled tasks and backup attempts that came back from a lease without having run."""
         self.stragglers: list[tuple[Lease, TaskRecord]] = []
         self.shrunk: dict[int, dict[str, float]] = {}
-        """By lease: the smaller amounts that it needs from now on."""
+        """The smaller amounts that each shrunk lease needs from now on."""
         self._families: WeakValueDictionary[Any, Siblings[ClassQueue]] = WeakValueDictionary()
         self._holding: dict[Siblings[ClassQueue], None] = {}
-        """Those that may have classes which wait without a lease."""
+        """The families of siblings that may have classes which wait without a lease."""
 
     def class_for(self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True) -> ClassQueue:
         """The queue of a scheduling class, created on first use."""
@@ -288,7 +292,8 @@ class TaskDispatcher:
     # --- variants of a class -----------------------------------------------------------------------------------------
 
     def has_variants(self, cls: ClassQueue) -> bool:
-        """A class of a placement group has none, nor one with a concurrency limit, which holds for all its tasks."""
+        """Whether a class may have variants. It may not if it is in a placement group, or has a concurrency limit,
+        which holds for all its tasks."""
         return cls.want_max == self.want_max and not cls.group
 
     def _variant(self, cls: ClassQueue, *key: object) -> ClassQueue:
@@ -417,7 +422,8 @@ class TaskDispatcher:
             siblings.members += 1
 
     def enqueue_new(self, task: TaskRecord) -> None:
-        """Like `enqueue`, but its demand may be held back. The caller makes sure that a tick follows."""
+        """Queues a new task as `enqueue` does, but may hold back its demand. The caller makes sure that a tick
+        follows."""
         cls = task.cls
         siblings = None if task.function.heap_bytes or task.options.priority or cls.priority else cls.siblings
         if cls.want or siblings is None or not siblings.is_active or cls.leases or cls.size >= HELD_TASKS_MAX:
@@ -550,7 +556,7 @@ class TaskDispatcher:
             self._raise_demand(cls)
 
     def enqueue_first(self, task: TaskRecord) -> None:
-        """A backup, whose task has already waited its turn."""
+        """Queues a backup attempt at the front, since its task has already waited its turn."""
         self._serve([self._put_first(task)])
 
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
@@ -681,7 +687,7 @@ class TaskDispatcher:
     # --- cancelling --------------------------------------------------------------------------------------------------
 
     def lease_of(self, task: TaskRecord) -> Lease | None:
-        """Where a task is in flight. Of a racing task: its first attempt."""
+        """The lease on which a task is in flight. For a racing task, that is the lease of its first attempt."""
         for lease in self.leases.values():
             found = lease.inflight.get(task.task_id)
             if found is task or (found is not None and found.original is task and not found.cancelled):

@@ -52,7 +52,7 @@ class HeldResults(Generic[K, R]):
         self.queues: dict[K, deque[tuple[R, Holds]]] = {}
 
     def add(self, key: K, result: R) -> Holds:
-        """The caller adds its holds, and then releases the first."""
+        """Queues a result with one hold. The caller adds its own holds, and then releases that first one."""
         holds = Holds(partial(self._deliver_due, key))
         self.queues.setdefault(key, deque()).append((result, holds))
         return holds

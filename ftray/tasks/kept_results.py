@@ -25,7 +25,7 @@ class KeptResults:
         self.stored = stored
         """The results of this owner's tasks that are in a store."""
         self._spilled: dict[bytes, list[bytes]] = {}
-        """By node: the results that count."""
+        """The results that count as spilled, by node."""
         self._has_hinted = False
 
     def on_read(self, object_ids: Iterable[bytes]) -> None:

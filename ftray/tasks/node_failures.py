@@ -29,7 +29,7 @@ SUCCESSES_MIN = 5
 PAUSES_MS = (1_000.0, 4_000.0, 16_000.0, 60_000.0)
 """Retries stay away twice as long, so that a task with all its retries tests the node."""
 FORGET_MS = 180_000.0
-"""Without a failure for this long, a function is no longer watched."""
+"""A function is no longer watched once it has not failed for this long."""
 TASKS_MAX = 1_000
 
 
@@ -62,7 +62,7 @@ class _Function(Struct, eq=False):
     failed_on: set[bytes] = set()
     failed_ms: float = 0.0
     successes: int = 0
-    """On nodes where it has not failed."""
+    """The function's successes on nodes where it has not failed."""
     tolerated: int = 0
     """The longest streak that ended in a success."""
 
@@ -77,7 +77,7 @@ class NodeFailures:
         self._due_ms = math.inf
         self.watched: dict[tuple[bytes, ClassQueue], _Function] = {}
         self.paused = False
-        """Some node is paused: keep calling `tick`."""
+        """Whether any node is paused. The shell must keep calling `tick` while one is."""
         self.reports: list[BrokenNode] = []
 
     def on_failure(self, task: TaskRecord, lease: Lease, now_ms: float, crashed: bool, last_retry: bool) -> None:

@@ -40,7 +40,7 @@ from ftray.tasks.states import QUEUED, THROTTLED, WAITING
 FIRST_WAVE: Final = 1
 CALLS_AHEAD: Final = 32
 SENIOR_WAVES: Final = range(1 << 64, 1 << 96)
-"""Each senior task has its own, by its time of submission and its number."""
+"""The waves of senior tasks. Each such task has its own, derived from its submission time and its number."""
 AWAITED_MAX: Final = 64
 """Bounds the search for an awaited task's inputs. One that blocks for a further input starts another."""
 _UNSTARTED: Final = (WAITING, QUEUED, THROTTLED)
@@ -59,12 +59,13 @@ class TaskOrder:
         self._dispatcher = dispatcher
         self._entries = entries
         self.enabled = True
-        """If False, only tasks that run again leave wave 0."""
+        """Whether tasks are reordered. If not, only tasks that run again leave wave 0."""
         self._wave = FIRST_WAVE
         self._producer = b""
         """The task that began the wave."""
         self.lacking: dict[bytes, TaskRecord] = {}
-        """By stored result: the consumer to pursue. By actor: a call that reads stored results."""
+        """The tasks to pursue: the consumer of each stored result, and for each actor a call that reads such
+        results."""
         self._overtaken: dict[ClassQueue, _Overtaken] = {}
 
     def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:

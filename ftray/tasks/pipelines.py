@@ -37,10 +37,10 @@ ORIGINS_MAX: Final = 1_024
 
 
 class Consumer(NamedTuple):
-    """Exactly one field is set."""
+    """The final reader of a pipeline's results. Exactly one field is set."""
 
     actor: Any = None
-    """Its `ActorCalls`."""
+    """The `ActorCalls` of the consuming actor."""
     function: bytes | str = b""
     program_reads: bytes | str = b""
     """The function whose results the program itself reads."""
@@ -72,25 +72,25 @@ class Pipeline(TaskQueue):
         self.stall = Stall()
         self.throttled: set[TaskRecord] = set()
         self.sources: dict[Source, None] = {}
-        """Those that are paused for it."""
+        """The sources that are paused for this pipeline."""
         self.readers: dict[TaskRecord, None] = {}
         self.producers = 0
-        """How many have been let through, and have not ended."""
+        """The number of producers that have been let through, and have not ended."""
         self.released: TaskRecord | None = None
         """The last throttled task that was let through although the store was full."""
         self.size_bytes = 0
-        """The arguments of its readers, and the expected results of its producers."""
+        """The size of the readers' arguments and of the producers' expected results."""
         self.unread: dict[bytes, StoredResult] = {}
-        """If the program is the consumer: the results that it has not dropped yet."""
+        """The results that the program has not dropped yet, if the program is the consumer."""
         self.unread_bytes = 0
         self.unread_bytes_on: Counter[bytes] = Counter()
         self.program_drops_results = False
         self.needed_bytes = 0
-        """A stall has raised its budget to this. It stays so if that ended the stall."""
+        """The budget to which a stall has raised the pipeline. The raise stays if it has ended the stall."""
         self.stalled_since_ms: float | None = None
-        """When its budget was first raised, until a reader ends."""
+        """The start of the stall that first raised the budget; None again once a reader ends."""
         self.supplied_ms = 0.0
-        """When it last got a reader."""
+        """The time at which the pipeline last got a reader."""
 
     def has(self, task: TaskRecord) -> bool:
         return task in self.throttled
@@ -133,7 +133,8 @@ class Consumers:
     def __init__(self, entries: Mapping[bytes, Entry]) -> None:
         self._entries = entries
         self.latest: dict[bytes | str, Consumer] = {}
-        """By `origin_of`: where its last result went. A producer may get its turn before its reader is submitted."""
+        """The consumer of the last result of each origin (`origin_of`). A producer may get its turn before its reader
+        is submitted."""
 
     def remember(self, origin: bytes | str, consumer: Consumer) -> None:
         self.latest[origin] = consumer
@@ -141,7 +142,8 @@ class Consumers:
             del self.latest[next(iter(self.latest))]
 
     def of_results(self, task: TaskRecord) -> Consumer | None:
-        """None if holding the task back would free nothing, or would keep the program waiting."""
+        """The consumer of a task's results; None if holding the task back would free nothing, or would keep the program
+        waiting."""
         results = list(self._results(task))
         waiters = [waiter for entry in results for waiter in islice(entry.waiters or (), WAITERS_MAX)]
         if not results or any(hasattr(waiter, "remaining") for waiter in waiters):
@@ -166,7 +168,7 @@ class Consumers:
         return any(entry.submitted for entry in self._results(task))
 
     def _next_stage(self, task: TaskRecord) -> TaskRecord | None:
-        """The first task that takes one of its results. None if a barrier takes any."""
+        """The first task that takes a result of this task. None if a barrier takes any."""
         first = None
         for entry in self._results(task):
             for waiter in islice(entry.waiters or (), WAITERS_MAX):

@@ -38,7 +38,7 @@ DECAY: Final = 0.9
 PRESSURE_MS_PER_TASK: Final = 2.0
 """While tasks remain, pressure lasts at least this long for each task that was read when it began."""
 EXTRA_LEASES_PER_STEP: Final = 16
-"""With every so many leases beyond its limit, a class waits one more period for the next."""
+"""A class waits one more period for its next lease for every `EXTRA_LEASES_PER_STEP` that it has beyond its limit."""
 
 
 class OwnerPolicy:
@@ -184,7 +184,7 @@ class OwnerPolicy:
             self._count_if_unread(object_id)
 
     def tick(self) -> None:
-        """Call it after the dispatcher's."""
+        """Watches for stalls and for the end of pressure. Call it after the dispatcher's tick."""
         now_ms = self._dispatcher.now_ms
         is_idle = not self._dispatcher.tasks.by_id
         if self._dispatcher.blocked_classes or self._blocked:

@@ -23,7 +23,8 @@ PREFERRED_MEMORY_BYTES_MAX = 64 << 20
 
 
 def rank_of(attempt: int, running: Iterable[int], last_attempt: int, generation: int) -> Rank | None:
-    """An attempt that has outlived its backup ranks above it, and below the next."""
+    """The rank of an attempt's saves; None unless it is the newest running attempt. An attempt that has outlived its
+    backup ranks above that backup, and below the next attempt."""
     if attempt != max(running, default=-1):
         return None
     return generation, last_attempt, last_attempt - attempt

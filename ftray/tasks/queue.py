@@ -37,7 +37,7 @@ class TaskQueue:
         self.irregular = False
         self._lower: dict[Rank, deque[TaskRecord]] = {}
         self._ranks: list[Rank] = []
-        """Those of `_lower`, negated, as a heap."""
+        """The ranks in `_lower`, negated, as a heap."""
         self._stale = 0
 
     def has(self, task: TaskRecord) -> bool:

@@ -40,15 +40,15 @@ class FunctionInfo:
         self.first_site = ""
         """The line of the program that called the function first; empty if it is unknown."""
         self.export: Any = None
-        """Keeps its code in the GCS (`function_table.Export`); None if that stays until the job ends."""
+        """The `function_table.Export` that keeps the code in the GCS; None if the code stays until the job ends."""
         self.captured_ids: tuple[bytes, ...] = ()
         """The bundle of the objects that the code has captured (`api/calls/arguments.py`), which each task pins."""
         self.mean_us = -1.0
-        """Running mean of its measured time; negative until it has been measured."""
+        """The running mean of the tasks' run time; negative until one has been measured."""
         self.output_bytes = 0
         """The expected size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
-        """The memory that its tasks are admitted by; 0 if they need too little to matter."""
+        """The memory estimate by which the function's tasks are admitted; 0 if they need too little to matter."""
 
     def measured_separately(self, given_name: str) -> FunctionInfo:
         """Returns the same function under another name, without measurements."""
@@ -80,68 +80,70 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     deps: tuple[tuple[Position, bytes], ...] = ()
     """(position, object id) of the top-level reference arguments."""
     cls: Any = None
-    """Its `dispatch.ClassQueue`; None for an actor call."""
+    """The task's `dispatch.ClassQueue`; None for an actor call."""
     solo: bool = False
-    """Pushed only to a worker with nothing else in flight, so that a crash involves no other task."""
+    """Whether the task is pushed only to a worker with nothing else in flight, so that a crash involves no other
+    task."""
     node_retries_left: int | None = None
     """The budget for lost nodes. None if the user has set the retry limit, which then covers these too."""
     deps_left: int = 0
     parent_id: bytes = b""
-    """The task that submitted it, if any."""
+    """The task that submitted this one, if any."""
     created_s: float = 0.0
     last_run: tuple[Any, int | None] | None = None
-    """For the task log: the lease or site of the attempt that has just failed, and its run time in microseconds."""
+    """The lease or site of the attempt that has just failed, and its run time in microseconds, for the task log."""
     attempt: int = 0
     last_attempt: int = 0
     """The highest attempt number so far: an earlier attempt may have won a race."""
     original: TaskRecord | None = None
-    """Set in the copy that stands for one of several concurrent attempts (`tasks/speculation.py`)."""
+    """The task's own record, if this is a copy for one of several concurrent attempts (`tasks/speculation.py`)."""
     rerun: bool = False
-    """The task had ended, and this record runs it again for its lost results (`lineage/references.py`)."""
+    """Whether this record runs a finished task again, to reconstruct lost results (`lineage/references.py`)."""
     pushed: bool = False
-    """For a rerun: it has been sent to a worker."""
+    """Whether a rerun has been sent to a worker."""
     full_nodes: tuple[bytes, ...] = ()
-    """Nodes that had no space for its arguments or results."""
+    """The nodes that had no space for the task's arguments or results."""
     expect_us: float = 0.0
     frame: bytes = b""
     push_number: int = 0
-    """Its place among the pushes of its lease, from 1."""
+    """The task's position among the pushes of its lease, from 1."""
     cancelled: bool = False
     actor: Any = None
     """The `calls.ActorCalls` of an actor call."""
     method: str = ""
     saved_retries: tuple[int, int | None] | None = None
-    """For a generator dropped by its reader: its two budgets, now used only to reconstruct its items."""
+    """The two retry budgets of a generator that has lost its reader. They now serve only to reconstruct its items."""
     unstarted: int = 0
     """Attempts that were sent to a worker which died before it started them."""
     key: bytes = b""
-    """For a call between durable actors: see `PushActorTask.key`."""
+    """The identity of a call between durable actors, as in `PushActorTask.key`."""
     awaits_commit: bool = False
-    """It may not be sent before its durable caller's next commit (`outgoing_calls.py`), or its error's receipt."""
+    """Whether the call must wait for the next commit of its durable caller, or for the receipt of its earlier error."""
     state: TaskState = NEW
-    """Only `TaskTable` changes it."""
+    """The task's state. Only `TaskTable` changes it."""
     reason: str = ""
-    """What it waits for while it is DEFERRED, THROTTLED, PAUSED or RETURNED."""
+    """What the task waits for while it is DEFERRED, THROTTLED, PAUSED or RETURNED."""
     pursued: bool = False
-    """Stored results wait for it, and have had its unstarted inputs promoted (`order.py`)."""
+    """Whether stored results wait for this task, so that its unstarted inputs have been promoted (`order.py`)."""
     wave: int = 0
     slices: int = 0
-    """As in `PushTask`."""
+    """Whether the task's returns may be slices of a container, as in `PushTask.slices`."""
     work_us: int = 0
-    """How long it ran, once it has returned stored results."""
+    """The task's run time, once it has returned stored results."""
     has_spent_retry: bool = False
     durable_caller: bytes = b""
-    """With `key`: see `PushActorTask.durable_caller`."""
+    """The id of the calling durable actor, if the call has a `key`."""
     is_error_handled: bool = False
-    """If it fails, that is not reported as unread (`unread_errors.py`)."""
+    """Whether a failure of the task is exempt from the reports of unread errors (`unread_errors.py`)."""
     heap_bytes: int = 0
-    """If it was killed for lack of memory: what its retry is admitted by, whatever its function usually needs."""
+    """The memory estimate for the retry of a task that was killed for lack of memory. It overrides a lower estimate of
+    the function."""
     losses: Losses | None = None
-    """Its attempts that ended with their nodes."""
+    """The task's attempts that ended with the loss of their nodes."""
 
     @property
     def result_count(self) -> int:
-        """How many objects it may store, with its container. Negative for a generator."""
+        """The number of objects that the task may store, with its container. Negative for a generator."""
         return self.num_returns + (self.slices != 0)
 
     def for_lineage(self, pinned_ids: tuple[bytes, ...]) -> TaskRecord:
@@ -178,13 +180,13 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
 
     @property
     def has_node_retry(self) -> bool:
-        """Whether it may run again after the loss of a node."""
+        """Whether the task may run again after the loss of a node."""
         left = self.retries_left if self.node_retries_left is None else self.node_retries_left
         return left != 0 and not self.cancelled
 
     @property
     def may_run_twice(self) -> bool:
-        """Whether its retry limit is above 0, even if no retry is left."""
+        """Whether the task's retry limit is above 0, even if no retry is left."""
         return self.has_node_retry or (self.has_spent_retry if self.actor is not None else self.cls.retriable)
 
     def spend_node_retry(self) -> bool:
@@ -199,14 +201,14 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         return True
 
     def refund_node_retry(self) -> None:
-        """The attempt that was paid for never started."""
+        """Gives back the retry of an attempt that never started."""
         if self.node_retries_left is None:
             self.retries_left += self.retries_left >= 0
         else:
             self.node_retries_left += self.node_retries_left >= 0
 
     def forbid_retries(self) -> None:
-        """The generator has no reader any more, so this run is not retried."""
+        """Stops the retries of this run of a generator, which has no reader any more."""
         self.saved_retries = self.saved_retries or (self.retries_left, self.node_retries_left)
         self.retries_left = 0
         self.node_retries_left = None

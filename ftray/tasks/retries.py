@@ -24,7 +24,8 @@ from ftray.wire.messages import TaskFailed
 _ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))
 """Exceptions that end the worker, which are never retried."""
 _KILLS_NODES = frozenset(("ftray.exceptions.WorkerCrashedError", "ftray.exceptions.NodeDiedError"))
-"""Only the error of a task that kills its nodes has both types. A retry of its parent would kill as many again."""
+"""The two types that only the error of a task that kills its nodes has together. A retry of its parent would kill as
+many again."""
 _NODE_FULL = frozenset(("ftray.exceptions.OutOfDiskError", "ftray.exceptions.ObjectStoreFullError"))
 FULL_NODES_MAX = 5
 """An object that did not fit on so many nodes is too large, and must not get the whole cluster avoided."""

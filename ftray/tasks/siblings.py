@@ -63,12 +63,12 @@ class Siblings(Generic[C]):
 
     def __init__(self) -> None:
         self.members = 0
-        """How many classes it has had."""
+        """The number of classes that have ever joined the family."""
         self.moved = False
-        """There was a grant, or a task on a shared lease, since the last tick."""
+        """Whether a lease was granted, or a task ran on a shared lease, since the last tick."""
         self._asking: OrderedDict[C, None] = OrderedDict()
         self._held: OrderedDict[C, None] = OrderedDict()
-        """Both may have classes that have since been served or cancelled."""
+        """The classes that have declared their demand, and those that hold it back. Both may have stale entries."""
         self._largest: list[tuple[list[float], int, C]] = []
         self._numbers = count()
         self._per_tick = RELEASED_PER_TICK

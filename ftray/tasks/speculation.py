@@ -31,7 +31,7 @@ from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, THROTTLED, WAITING
 
 FAILURES_MAX = 3
-"""After so many failed backups a task waits for its suspect node."""
+"""The number of failed backups after which a task waits for its suspect node."""
 
 
 class CancelAttempt(NamedTuple):

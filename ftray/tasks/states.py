@@ -15,29 +15,30 @@ from typing import Final
 
 class TaskState(enum.IntEnum):
     NEW = enum.auto()
-    """Not submitted. The copies in the lineage stay so."""
+    """The task has not been submitted. The copies in the lineage stay in this state."""
     DEFERRED = enum.auto()
-    """Submitted, but not to be scheduled before its checkpoint is looked up or its durable caller has committed."""
+    """The task is submitted, but is not scheduled until its checkpoint is looked up or its durable caller has
+    committed."""
     WAITING = enum.auto()
-    """`deps_left` of its arguments are pending."""
+    """The task waits for `deps_left` pending arguments."""
     QUEUED = enum.auto()
-    """In the queue of its scheduling class or its actor."""
+    """The task is in the queue of its scheduling class or its actor."""
     THROTTLED = enum.auto()
-    """It waits until stored results have been read (`backpressure.py`)."""
+    """The task waits until stored results have been read (`backpressure.py`)."""
     SENT = enum.auto()
-    """In flight on a lease, or at its actor."""
+    """The task is in flight on a lease, or at its actor."""
     RACING = enum.auto()
-    """Several attempts stand for it."""
+    """Several attempts run concurrently."""
     PAUSED = enum.auto()
     """An attempt has ended without a result. The task waits for the cause, or for the time of its retry."""
     RETURNED = enum.auto()
-    """Its results have arrived, and are not yet visible."""
+    """The task's results have arrived, and are not yet visible."""
     TAKEN = enum.auto()
-    """Transient: it has left its wait, queue or lease without having run."""
+    """The task has left its wait, queue or lease without having run. This state is transient."""
     SETTLING = enum.auto()
-    """Transient: an attempt is over."""
+    """An attempt of the task has ended. This state is transient."""
     ENDED = enum.auto()
-    """It has finished or failed, or was abandoned."""
+    """The task has finished or failed, or was abandoned."""
 
 
 NEW: TaskState = TaskState.NEW
@@ -54,7 +55,8 @@ SETTLING: TaskState = TaskState.SETTLING
 ENDED: TaskState = TaskState.ENDED
 
 TRANSIENT: Final = (TAKEN, SETTLING)
-"""The code that puts a task into one of these decides its next state before it releases the owner's lock."""
+"""The transient states. The code that puts a task into one decides its next state before it releases the owner's
+lock."""
 
 TRANSITIONS: Final[dict[TaskState, dict[TaskState, str]]] = {
     NEW: {
@@ -76,4 +78,4 @@ TRANSITIONS: Final[dict[TaskState, dict[TaskState, str]]] = {
     SETTLING: {QUEUED: "retry", PAUSED: "no result", RETURNED: "checkpointed", ENDED: "finished or failed"},
     ENDED: {},
 }
-"""From each state: the next ones, and what leads there."""
+"""The states that may follow each state, with the event that leads to each."""

@@ -12,9 +12,9 @@ from typing import Final
 from msgspec import Struct
 
 PRESSURE_SHARE: Final = 0.5
-"""There is pressure when the owner's results are about to take this much of a store."""
+"""Pressure begins when the owner's results are about to take this share of a store."""
 PART_SHARE: Final = 1 / 32
-"""If the store is that full already, it is enough that they take this much."""
+"""In a store that is already that full, pressure begins when the owner's results take this share."""
 PIPELINE_SHARES: Final = 64
 """The expected results of the tasks that queue at one worker take at most one in so many bytes of a store."""
 
@@ -23,10 +23,10 @@ class StoredResult(Struct, gc=False):
     size_bytes: int
     node_id: bytes
     origin: bytes | str
-    """See `pipelines.origin_of`."""
+    """The generator, function or method that has produced the result (`pipelines.origin_of`)."""
     name: str
     site: str
-    """Its function, and the line that has called that first."""
+    """The line of the program that first called the result's function, which `name` names."""
     was_read: bool = False
 
 
@@ -36,7 +36,7 @@ class StoredResults:
     def __init__(self) -> None:
         self.by_id: dict[bytes, StoredResult] = {}
         self.capacities: dict[bytes, int] = {}
-        """Of each node that has stored a result since the owner last had none."""
+        """The store capacity of each node that has stored a result since the owner last had none."""
         self.capacity_bytes = 0
         self._bytes_on: dict[bytes, int] = {}
         self._pressure_bytes: dict[bytes, float] = {}

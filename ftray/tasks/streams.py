@@ -27,9 +27,10 @@ from ftray.ids import TASK_ID_BYTES, return_id
 from ftray.wire.messages import DYNAMIC
 
 DROPPED: Final = -1
-"""In `StreamRead`: the stream has no reader."""
+"""The value of `StreamRead.read` which says that the stream has no reader."""
 FREE: Final = -2
-"""In `StreamRead`: items count as read on arrival, and the configured limit replaces the task's own."""
+"""The value of `StreamRead.read` after which items count as read on arrival, and the configured limit replaces the
+task's own."""
 REPORT_SHARE: Final = 8
 """Reads are reported when they reach 1/REPORT_SHARE of the window."""
 
@@ -49,7 +50,7 @@ class Verdict(Enum):
     SKIP = 1
     """A duplicate, or from an ended attempt: release its value and change nothing else."""
     DISCARD = 2
-    """It counts, but has no reader."""
+    """The item counts as received, but has no reader."""
     GAP = 3
     """An earlier item is missing, which means a bug in the worker."""
 
@@ -71,7 +72,7 @@ class Window:
         self.bytes_max = bytes_max
         self.sent = 0
         self.closed = False
-        """There is no reader: close the generator."""
+        """Whether the stream has lost its reader, so that the generator must be closed."""
         self._free_max = free_max
         self._reported = 0
         self._read = 0
@@ -124,11 +125,11 @@ class Stream:
         self.left = False
         """The reader is gone: items are discarded."""
         self.dropped = False
-        """Nothing waits for its end either: close the generator."""
+        """Whether nothing waits for the stream's end either, so that the generator must be closed."""
         self.attempt = -1
         """The attempt of the newest item; -1 before the first."""
         self.cut_at = 0
-        """That attempt is cut off when so many items have arrived; 0 for never."""
+        """The number of items at which the newest attempt is cut off; 0 means never."""
         self._items_max = items_max or free_max
         self._free_max = free_max
         self._bytes_max = bytes_max

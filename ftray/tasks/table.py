@@ -42,7 +42,7 @@ class TaskTable:
 
     def __init__(self) -> None:
         self.by_id: dict[bytes, TaskRecord] = {}
-        """In the order of submission."""
+        """The unfinished tasks, in the order of their submission."""
         self.waiting = 0
         """How many tasks and attempts are WAITING."""
 
@@ -70,7 +70,7 @@ class TaskTable:
             del self.by_id[task.task_id]
 
     def park(self, task: TaskRecord, state: TaskState, reason: str) -> None:
-        """For DEFERRED, THROTTLED, PAUSED and RETURNED. `reason` says what the task waits for."""
+        """Makes a task DEFERRED, THROTTLED, PAUSED or RETURNED. `reason` says what the task waits for."""
         if task.state is not state:
             self.move(task, state)
         task.reason = reason

@@ -19,7 +19,7 @@ from ftray.ownership.reference_types import Entry
 KINDS_MAX = 50
 """A kind is a function and a type of exception. Failures of further kinds are counted together."""
 MESSAGES_MAX = 5
-"""This many different messages of one kind are shown before the rest are only counted."""
+"""The number of different messages of one kind that are shown before the rest are only counted."""
 HEADING = "Unhandled error"
 GUTTER = "    │ "
 """Starts each line of a report but the first, which tells its traceback from the program's own."""

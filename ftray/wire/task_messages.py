@@ -13,7 +13,8 @@ from ftray.wire.values import Count, Dependency, Message, Value
 STREAMING = -1
 """`num_returns` of a generator task: each item comes in a `TaskYield` of its own."""
 DYNAMIC = -2
-"""The same for `num_returns="dynamic"`. Return 0 is the list of item references, which the owner builds at the end."""
+"""`num_returns` of a task with `num_returns="dynamic"`, whose items also come one by one. Return 0 is the list of item
+references, which the owner builds at the end."""
 NO_SLICES, MAY_SLICE, SLICED, NOT_SLICED = range(4)
 """Whether a task's returns may be slices of a container (`store/containers.py`); once it has run, whether they were.
 The container is an extra return, after all others."""
@@ -101,7 +102,7 @@ class PushTask(UntimedPush, tag=2):
 
 
 class TaskClock(Message, tag=214):
-    """The running time of a `timed` task so far, when it starts or ceases to grow."""
+    """Reports the running time of a `timed` task so far, whenever its clock starts or stops."""
 
     task_id: bytes
     ran_ms: float
@@ -114,7 +115,7 @@ class AttemptReport(Message, tag=222):
     task_id: bytes
     blocked_us: Count
     blocked: bool
-    """It is blocked now."""
+    """Whether the attempt is blocked now."""
     nested_us: int = 0
     repeated_us: Count = 0
 
@@ -133,14 +134,15 @@ class PushActorTask(Message, tag=3):
     """The concurrency group; empty is the method's own, or the default one."""
     ahead_max: Count = 0
     name: str = ""
-    """As in `PushTask`."""
+    """The name from the call's options; empty for the method's name."""
     kept: Count = 0
     rerun: bool = False
-    """It reconstructs a lost result, and may overtake its caller's earlier calls."""
+    """Whether the call reconstructs a lost result. It then may overtake its caller's earlier calls."""
     key: bytes = b""
-    """From a durable actor to another: the same in each incarnation that sends the call, unlike `task_id`."""
+    """The identity of a call between durable actors. Unlike `task_id`, it is the same in each incarnation of the
+    caller."""
     durable_caller: bytes = b""
-    """With `key`: the id of the calling actor, whose successor may be the sender."""
+    """The id of the calling actor, if the call has a `key`. The sender may be that actor's successor."""
 
 
 class TaskDone(Message, tag=4):
@@ -157,15 +159,15 @@ class TaskReturns(Message, tag=5):
     work_us: int
     returns: tuple[Value, ...]
     sizes: tuple[int, ...] = ()
-    """In place of `returns`, if all are small values without references."""
+    """The sizes of the returns, which replace `returns` if all are small values without references."""
     exits: bool = False
     """The worker exits after this reply (`max_calls`)."""
     yielded: Count = 0
     """How many items a generator has yielded in all."""
     store_bytes: Count = 0
-    """The capacity of the store that has its stored returns."""
+    """The capacity of the store that has the task's stored returns."""
     store_used: float | None = None
-    """The share of that store that is in use. A worker that states it also understands `PauseOutput`."""
+    """The used share of the store that has the returns. A worker that states it also understands `PauseOutput`."""
 
 
 class TaskFailed(Message, tag=6):
@@ -196,8 +198,8 @@ class TasksReturned(Message, tag=7):
 
 
 class CallsReturned(Message, tag=121):
-    """From an actor that migrates to another node: no more replies follow, and the caller disconnects. `started` lists
-    the unanswered calls that had started.
+    """An actor's notice that it migrates to another node: no more replies follow, and the caller disconnects. `started`
+    lists the unanswered calls that had started.
     """
 
     task_id: bytes = b""
@@ -214,7 +216,7 @@ class TaskYield(Message, tag=8):
     value: Value
     store_bytes: Count = 0
     store_used: float | None = None
-    """For a stored item, as in `TaskReturns`."""
+    """The used share of the store that has a stored item, as in `TaskReturns`."""
 
 
 class PauseOutput(Message, tag=290):
@@ -227,13 +229,13 @@ class PauseOutput(Message, tag=290):
 
 
 class RecallTasks(Message, tag=16):
-    """Asks for those of these tasks that have not started. Answered on the task channel."""
+    """Asks a worker to return the listed tasks that have not started. It answers on the task channel."""
 
     task_ids: tuple[bytes, ...]
 
 
 class CancelTask(Message, tag=17):
-    """From the owner of a task to the worker that has it, queued or running."""
+    """Asks a worker to cancel a queued or running task. The task's owner sends it."""
 
     task_id: bytes
     force: bool = False
@@ -244,7 +246,7 @@ class CancelTask(Message, tag=17):
 
 
 class CancelObject(Message, tag=19):
-    """From a borrower to the owner: cancel the task that produces this object."""
+    """Asks an owner to cancel the task that produces this object. A borrower sends it."""
 
     object_id: bytes
     force: bool = False
@@ -252,7 +254,7 @@ class CancelObject(Message, tag=19):
 
 
 class StreamRead(Message, tag=82):
-    """From a generator task's owner to its worker: the number of items read. -1: there is no reader, stop the
+    """Tells a generator's worker how many items its owner has read. -1: there is no reader, stop the
     generator. -2: from now on items count as read on arrival and the configured limit applies.
     """
 

@@ -29,7 +29,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     group: str = ""
     """The concurrency group; empty for the default group."""
     max_task_retries: int | None = None
-    """None uses the actor's value."""
+    """The method's retry limit; None selects the actor's."""
     retry_exceptions: bool | tuple[str, ...] = False
     name: str = ""
     """The name used in errors instead of `Class.method`."""
@@ -85,7 +85,7 @@ class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
     owner_endpoint: str
     facts: HandleFacts
     handle_owner: bytes = b""
-    """The process that counts its handles, if that is not its owner."""
+    """The process that counts the actor's handles, if that is not the actor's owner."""
 
 
 class ClassFacts:

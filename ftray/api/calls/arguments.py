@@ -76,7 +76,7 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], lasting_clas
     data = payload.to_bytes()
     if len(data) > core.runtime.config.frame_bytes_max:
         raise ValueError(
-            f"the small arguments of this call have {len(data):,} bytes in all, more than a message may have "
+            f"the small arguments of this call have {len(data):,} bytes in total, which exceeds the message limit "
             f"(frame_bytes_max is {core.runtime.config.frame_bytes_max:,}): pass them as one list, or by ftray.put"
         )
     if not kept and not packed.deps and not payload.refs:

@@ -21,7 +21,8 @@ REPLACEMENT_POLL_S = 0.25
 
 
 def check_nodes(core: Core, count: int, what: str) -> None:
-    """Raises CopiesUnavailableError. Local mode accepts any number, so that a program can be debugged unchanged."""
+    """Raises CopiesUnavailableError if the cluster has too few nodes for `count` copies. Local mode accepts any number,
+    so that a program can be debugged unchanged."""
     core.runtime.cluster_used = True
     copies = core.objects.copies
     if count <= copies.nodes or not copies.is_supported:
@@ -66,7 +67,7 @@ def keep_put(core: Core, object_id: bytes, count: int) -> None:
 
 
 def _nodes_in_gcs(core: Core) -> tuple[int, int]:
-    """Those that can keep copies, and the spot nodes that were taken away. None replaces one that was scaled down."""
+    """Counts the nodes that can keep copies, and the preempted spot nodes. Scaled-down nodes are not replaced."""
     from ftray.wire.domains import SPOT, market_of  # Few programs need it.
 
     def is_taken(node: NodeRecord) -> bool:

@@ -30,7 +30,7 @@ STRATEGIES = (NodeAffinitySchedulingStrategy, NodeLabelSchedulingStrategy, Place
 
 
 class Placing(NamedTuple):
-    """Where a task or actor must run."""
+    """The constraints on where a task or actor runs."""
 
     needs: dict[str, float]
     where: Where | None = None
@@ -57,7 +57,7 @@ def strategy_of(options: Mapping[str, Any], what: str) -> Any:
             return "DEFAULT"
         return strategy
     if strategy is not None:
-        raise UsageValueError(f"{what} has both a placement_group and a scheduling_strategy: give the strategy alone")
+        raise UsageValueError(f"{what} has both a placement_group and a scheduling_strategy: give only the strategy")
     return PlacementGroupSchedulingStrategy(
         group, -1 if index is None else index, options.get("placement_group_capture_child_tasks")
     )
@@ -112,12 +112,14 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
     index = strategy.placement_group_bundle_index
     assert group is not None
     if group.is_empty:
-        raise UsageValueError(f"the placement group of {what} is an empty one")
+        raise UsageValueError(f"the placement group of {what} is empty: create one with placement_group(bundles)")
     asked = {name: amount for name, amount in needs.items() if not name.startswith(ACCELERATOR)}
     bundles = group.bundle_specs if index < 0 else [group.bundle_specs[index]]
     if not any(all(bundle.get(name, 0.0) >= amount for name, amount in asked.items()) for bundle in bundles):
-        where = f"{'no bundle' if index < 0 else f'bundle {index}'} of its placement group has"
-        where = where if index < 0 else f"{where} not"
+        if index < 0:
+            where = "no bundle of its placement group has"
+        else:
+            where = f"bundle {index} of its placement group does not have"
         need = ", ".join(f"{amount:g} {name}" for name, amount in sorted(asked.items()))
         raise UsageValueError(f"{what} needs {need}, which {where}: the bundles are {group.bundle_specs}")
     number = None if index < 0 else index

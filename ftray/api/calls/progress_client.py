@@ -47,16 +47,16 @@ class _Process:
     def __init__(self) -> None:
         self.serials = itertools.count()
         self.drivers: dict[bytes, Address | None] = {}
-        """By job; None if it has ended."""
+        """The address of each job's driver; None if the driver has ended."""
         self.local: dict[bytes, dict[str, Values]] = {}
-        """In local mode: the values by task and call."""
+        """The saved values of local mode, by task and call."""
 
 
 _process = system.process_local(_Process)
 
 
 class LocalClient:
-    """In local mode, all attempts of a call share one `Values`."""
+    """The progress client of local mode, where all attempts of a call share one `Values`."""
 
     def __init__(self, core: Core, context: TaskContext, call: str) -> None:
         self._core = core
@@ -100,7 +100,7 @@ class KeeperClient:
         return values
 
     def _try_fetch(self) -> Values | None:
-        """None if the keeper has ended, or the values have changed meanwhile."""
+        """Fetches the saved values. Returns None if the keeper has ended, or the values have changed meanwhile."""
         keeper = self._keeper()
         turn = self._turn(keeper, saves=False)
         for pause_s in POOL_PAUSES_S if self._is_in_pool else ():
@@ -128,7 +128,7 @@ class KeeperClient:
         return values
 
     def _part(self, keeper: Address, turn: Turn | None, index: int) -> Part | None:
-        """None if the keeper has ended."""
+        """Fetches one part of the saved values. Returns None if the keeper has ended."""
         query = LoadProgress(self._id(turn), self._owner, index, turn.checkpoint if turn else None, self._call)
         if (answer := self._ask_keeper(keeper, query)) is None:
             return None
@@ -202,12 +202,13 @@ class KeeperClient:
         return self._owner if self._is_owned_by_driver else _driver(self._core) or self._owner
 
     def _ask_keeper(self, keeper: Address, query: PeerQuery) -> bytes | None:
-        """None if the driver has ended, so that the owner is the keeper from now on."""
+        """Sends a query to the keeper. Returns None if the driver has ended, so that the owner is the keeper from now
+        on."""
         if (answer := self._ask(keeper, query)) is not None:
             return answer
         job_id = self._core.runtime.job_id
         if keeper[0] not in self._core.peers.dead:
-            raise KeeperError("the process that keeps it has failed to answer")
+            raise KeeperError("the process that stores the progress did not answer")
         if _process.drivers.get(job_id) != keeper:
             raise ProgressError("the progress has no keeper: the task's owner has died")
         _process.drivers[job_id] = None

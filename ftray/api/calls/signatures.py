@@ -21,8 +21,8 @@ from types import FunctionType
 from typing import Any
 
 _UNEVALUATED: dict[str, Any] = {}
-"""Since Python 3.14 annotations are evaluated on access, and may use names that only type checkers import. These
-options avoid that evaluation."""
+"""The arguments for reading a signature without evaluating it. Since Python 3.14 annotations are evaluated on access,
+and may use names that only type checkers import. These options avoid that evaluation."""
 if sys.version_info >= (3, 14):
     import annotationlib
 

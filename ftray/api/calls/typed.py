@@ -135,7 +135,7 @@ if TYPE_CHECKING:
     # --- results -----------------------------------------------------------------------------------------------------
 
     class Gives(Generic[R]):
-        """Used as a function's result type to declare that `.remote` returns R."""
+        """A result type with which a function declares that `.remote` returns R."""
 
     References = Gives[list[ObjectRef[Any]]]
     Several = Literal[2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]

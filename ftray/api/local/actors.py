@@ -165,7 +165,7 @@ class LocalActors(ActorSubmitter):
         """Suspended async calls, each with its cancel function."""
 
     def _connect(self, calls: ActorCalls, again: bool = False) -> None:
-        """There is nothing to connect to."""
+        """Does nothing: a local actor has no process to connect to."""
 
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
         core = self.core
@@ -322,7 +322,7 @@ class ConstructorCall(Call):
         self._on_constructed(self.scope.run(self.call))
 
     async def coroutine(self) -> None:
-        """Like `run`, in the actor's loop."""
+        """Runs the call as `run` does, but in the actor's event loop."""
         cls = self.core.function(self.local_actor.creation.class_id)
         self.find = lambda: lambda *args, **kwargs: construct(cls, args, kwargs)
         with Variables(self.environment) if self.environment else nullcontext():

@@ -47,7 +47,7 @@ from ftray.tasks.streams import item_index
 FUNCTION = b"function:"
 ACTOR = b"actor:"
 FUNCTIONS_MAX = 64
-"""Above this many recorded functions, those that no recorded task uses are deleted."""
+"""Functions that no recorded task uses are deleted when more than this many functions are recorded."""
 _PENDING = PENDING.value
 _INLINE = INLINE.value
 _IN_STORE = IN_STORE.value
@@ -63,11 +63,11 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     size: int = 0
     copies: int = 0
     keepers: tuple[bytes, ...] = ()
-    """The durable actors whose states refer to it."""
+    """The durable actors whose states refer to the object."""
     lender: tuple[bytes, str] | None = None
-    """For a borrowed object, which has nothing else: its owner and the endpoint."""
+    """The owner of a borrowed object, and its endpoint. The record of such an object has nothing else."""
     evicted: bool = False
-    """Its lineage was evicted for lack of space."""
+    """Whether the object's lineage was evicted for lack of space."""
 
 
 class Arguments(msgspec.Struct, array_like=True):
@@ -105,7 +105,7 @@ class EscapeLog:
         self._tasks: dict[bytes, tuple[int, bytes]] = {}
         """The size and function of each recorded task."""
         self._results: dict[bytes, dict[bytes, None]] = {}
-        """By task: its recorded results that are pending or stored."""
+        """Each task's recorded results that are pending or stored."""
         self._stale: dict[bytes, None] = {}
         """Tasks to review."""
         self._functions: set[bytes] = set()
@@ -203,7 +203,7 @@ class EscapeLog:
         self._deleted[key] = b""
 
     def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
-        """Appends the objects that it depends on to `left`."""
+        """Records an object, and appends the objects that it depends on to `left`."""
         entry = self._entries.get(object_id)
         owner = self._owner
         if entry is None or (entry.owner is None and owner.is_handle(object_id)):
@@ -307,7 +307,7 @@ class EscapeLog:
         self.add(left)
 
     def depended_on(self, object_ids: Iterable[bytes], wanted: Container[bytes]) -> list[bytes]:
-        """Those of the `wanted` objects that a successor needs in order to serve these."""
+        """The objects among `wanted` that a successor needs in order to serve `object_ids`."""
         left = list(object_ids)
         seen = set[bytes]()
         found = []

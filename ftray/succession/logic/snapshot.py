@@ -38,9 +38,9 @@ class EntrySnapshot(NamedTuple):
     borrowers: tuple[bytes, ...] = ()
     contains: tuple[bytes, ...] = ()
     acks: tuple[Any, ...] = ()
-    """While registering: the replies to acknowledge afterwards."""
+    """The replies to acknowledge when the pending registration is answered."""
     covers: tuple[bytes, ...] = ()
-    """While registering: the outer objects held until then."""
+    """The outer objects that are held until the pending registration is answered."""
 
 
 class TableSnapshot(NamedTuple):
@@ -52,17 +52,17 @@ class TableSnapshot(NamedTuple):
 
 
 class OwnerSnapshot(NamedTuple):
-    """All but the lineage, which follows it (`succession/logic/lineage_transfer.py`)."""
+    """The state of an owner, except for the lineage, which follows it (`succession/logic/lineage_transfer.py`)."""
 
     references: TableSnapshot
     values: dict[bytes, tuple[int, Any]]
     """State and value of each object that is ready."""
     channels: dict[bytes, tuple[str, list[bytes]]]
-    """By process: its endpoint, and the messages that it may not have received."""
+    """The endpoint of each peer, and the messages that the peer may not have received."""
     borrowers: dict[bytes, tuple[str, bytes]]
-    """Endpoint and node of each."""
+    """The endpoint and node of each borrower."""
     actors: dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
-    """Class, whether it is owned, and what its constructor holds."""
+    """Each actor's class name, whether this owner owns the actor, and the objects that its constructor holds."""
 
 
 def release_own_references(

@@ -53,7 +53,7 @@ class ActorRegistry(Protocol):
 
 
 class Recipe(NamedTuple):
-    """All that it takes to create an actor once more (`retirement.py`)."""
+    """The data that is needed to create an actor again (`retirement.py`)."""
 
     creation: ActorCreation
     register: RegisterActor
@@ -87,12 +87,12 @@ class ActorCreator:
         self.owned: set[bytes] = set()
         """Non-detached actors created here."""
         self.adopted: dict[bytes, bool] = {}
-        """Those of them that have another owner in the GCS (`api/calls/adoption.py`) -> whether they are detached
-        there."""
+        """The actors in `owned` that have another owner in the GCS (`api/calls/adoption.py`) -> whether they are
+        detached there."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
         self.recipes: dict[bytes, Recipe] = {}
-        """For the owned actors without a name, while they may restart."""
+        """The recipes of the owned actors that have no name, while those may restart."""
         self.waiting: dict[bytes, list[bytes]] = {}
         """Actors waiting for arguments, not yet known to the GCS -> the ids of their reference arguments."""
         self.starting: set[bytes] = set()
@@ -100,7 +100,7 @@ class ActorCreator:
         self._exports: dict[bytes, object] = {}
         """What keeps the class of each owned actor in the GCS."""
         self._captured: dict[bytes, tuple[bytes, ...]] = {}
-        """Durable actors -> those of their `holds` that their classes have captured."""
+        """Durable actors -> the objects in their `holds` that their classes have captured."""
 
     def create(
         self,
@@ -244,7 +244,7 @@ class ActorCreator:
             self._objects.error_reports.add(failure, [] if handle is None else [handle])
 
     def abort_creation(self, actor_id: bytes) -> None:
-        """Another actor has the name, so there is nothing to kill."""
+        """Forgets an actor that was not created because another has its name. There is nothing to kill."""
         self.release_arguments(actor_id)
         self.owned.discard(actor_id)
         self._exports.pop(actor_id, None)
@@ -297,7 +297,8 @@ class ActorCreator:
         return actor_id in self.holds or actor_id in self.starting
 
     def on_handle_freed(self, calls: ActorCalls) -> bool:
-        """No handle is left here (for an owned actor, anywhere). False if its record must still be watched."""
+        """Handles the release of an actor's last handle in this process, or for an owned actor anywhere. Returns False
+        if the actor's record must still be watched."""
         actor_id = calls.actor_id
         if actor_id in self.owned:
             self.owned.discard(actor_id)
@@ -317,7 +318,7 @@ class ActorCreator:
         return True
 
     def restore_adopted(self) -> None:
-        """In a successor: takes over the end of the adopted actors whose handle objects it has inherited."""
+        """Makes a successor responsible for ending the adopted actors whose handle objects it has inherited."""
         for object_id, entry in list(self._runtime.entries.items()):
             if entry.owner is None and entry.state is INLINE and entry.value in ADOPTED:
                 self._actors.watch(object_id[:TASK_ID_BYTES], "")

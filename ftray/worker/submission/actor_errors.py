@@ -33,7 +33,7 @@ from ftray.tasks.actor_calls import ActorCalls
 from ftray.tasks.records import TaskRecord
 
 _DRAINED = re.compile(r"\b(is|was) drained\b|\bdrained: ")
-"""In the cause of a death. Ray Train does not count such a death as a failure."""
+"""Matches the cause of a death by a drain. Ray Train does not count such a death as a failure."""
 KILLED = "killed by ftray.kill"
 EXITED = "the actor exited: "
 _INTENDED_TYPES = ("TaskCancelledError", "TaskPlacementGroupRemoved", "ActorPlacementGroupRemoved")
@@ -65,7 +65,7 @@ def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
 
 
 def unregistered_error(calls: ActorCalls, handle: Entry) -> Exception:
-    """Why the GCS does not know an actor, judging by its handle object."""
+    """The error for an actor that the GCS does not know. Its handle object tells why."""
     error: Any = handle.value if handle.state is FAILED else None
     if isinstance(error, bytes):
         loaded = load_task_error(error)  # from the owner's `not_registered`; contains no user data
@@ -76,7 +76,7 @@ def unregistered_error(calls: ActorCalls, handle: Entry) -> Exception:
 
 
 def parked_error(record: ActorRecord) -> ActorParkedError:
-    """It is also of the type that a first start raises for the same cause."""
+    """The error for a call to a parked actor. It also has the type that a first start raises for the same cause."""
     cause = cause_of(record.cause) or DeathCause()
     kind = ActorParkedError
     why: DeathCause | TaskError | str = cause.reason
@@ -93,7 +93,8 @@ def parked_error(record: ActorRecord) -> ActorParkedError:
 
 
 def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
-    """Why a call can't be answered. `task` is one that was in flight when the actor died."""
+    """The error for a call that a dead or parked actor cannot answer. `task` is one that was in flight when the actor
+    died."""
     error = _death_error(calls, task)
     record = calls.cause
     if isinstance(error, ActorError) and isinstance(record, ActorRecord) and record.cause is not None:

@@ -143,7 +143,7 @@ class ActorSubmitter:
         return calls
 
     def mark_durable(self, calls: ActorCalls) -> None:
-        """Called for each handle of a durable actor, so before any call is submitted."""
+        """Marks an actor as durable. Each of its handles calls this, so it precedes the first call."""
         if calls.durable is None:
             calls.durable = []
             if calls.link is not None:
@@ -152,7 +152,7 @@ class ActorSubmitter:
                 self.creation.on_durable(calls.actor_id)
 
     def open_channels(self) -> None:
-        """The durable actor in this process may tell its durable callees which replies it needs."""
+        """Tells the durable callees of the durable actor in this process which replies it still needs."""
         for calls in self.calls.values():
             if calls.durable is not None and calls.link is not None:
                 self._receipts.open(calls)
@@ -164,7 +164,7 @@ class ActorSubmitter:
             self._receipts.add(calls, key, False)
 
     def on_handle_freed(self, object_id: bytes) -> None:
-        """No handle is left here or, for an actor created here, anywhere."""
+        """Handles the release of an actor's last handle in this process, or for an actor created here anywhere."""
         self.retirement.on_handle_freed(object_id[:TASK_ID_BYTES])
         calls = self.calls.get(object_id[:TASK_ID_BYTES])
         if calls is None:
@@ -419,7 +419,7 @@ class ActorSubmitter:
             self._runtime.reactor.drop(link, f"an actor answered with an unexpected {kind.__name__}")
 
     def _retry_cut_off(self, calls: ActorCalls, task: TaskRecord, message: TaskReturns) -> bool:
-        """False if the generator has been dropped or cancelled since."""
+        """Retries a generator that was cut off. Returns False if it has been dropped or cancelled since."""
         if not task.has_node_retry:
             return False
         self._tasks.costs.add(self._tasks.costs.ended(task, message.work_us), useful=False)
@@ -559,8 +559,8 @@ class ActorSubmitter:
             self._runtime.flush()
 
     def _decline(self, results: list[tuple[bytes, int, int]], worker_id: bytes, endpoint: str) -> None:
-        """These replies will not be read. Their sender, or its successor, would hold the references in them for
-        ever."""
+        """Tells a worker that these replies will not be read. Otherwise it, or its successor, would hold the references
+        in them forever."""
         line = self._peers.link_to(worker_id, endpoint) if results else None
         if line is not None:
             for result in results:
@@ -607,7 +607,8 @@ class ActorSubmitter:
         link.flush()
 
     def _on_opened(self, link: Link) -> None:
-        """The actor is alive. If it was when the previous channel broke, the calls sent there get no reply."""
+        """Handles a newly opened channel. If the actor has survived the break of the previous one, the calls that were
+        sent there get no reply."""
         calls = link.tag
         if isinstance(calls, ActorCalls):
             calls.ran = ""
@@ -686,7 +687,7 @@ class ActorSubmitter:
         self._cut_off.ask_what_started(calls)
 
     def _fail_later(self, calls: ActorCalls, tasks: list[TaskRecord]) -> None:
-        """These calls get no answer. They fail when the GCS has reported why."""
+        """Sets aside calls that will get no answer. They fail when the GCS has reported the cause."""
         if tasks:
             self._tasks.pause(tasks, "waits to learn why the connection to its actor broke")
             self.unanswered.setdefault(calls.actor_id, []).extend(tasks)

@@ -28,7 +28,7 @@ from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.placement_groups import GroupWatcher
 
 RUNNING_CODE = b""
-"""In place of an object's id: whatever the process runs."""
+"""A placeholder for an object's id, which stands for whatever the process runs."""
 
 
 class WhatIsAwaited(PeerQuery):
@@ -48,9 +48,9 @@ class Need(msgspec.Struct):
 
 class Step(msgspec.Struct):
     needs: dict[bytes, Need] = {}
-    """By an id of the work that has them."""
+    """The resource needs that were found, by the id of the task or actor that has them."""
     further: dict[bytes, tuple[str, list[bytes]]] = {}
-    """By process: its endpoint, and what to ask it about."""
+    """The processes to ask next, each with its endpoint and the ids to ask about."""
 
     def refer(self, worker_id: bytes, endpoint: str, object_id: bytes) -> None:
         self.further.setdefault(worker_id, (endpoint, []))[1].append(object_id)

@@ -28,7 +28,7 @@ class CallsToParked:
         self._runtime = runtime
         self._tasks = tasks
         self._warned: dict[bytes, bool] = {}
-        """By parked actor that is being reviewed."""
+        """Whether the warning has been logged, for each parked actor that is being reviewed."""
 
     def keeps(self, calls: ActorCalls, task: TaskRecord) -> bool:
         """Whether a call to an actor that refuses calls stays in its queue."""

@@ -114,7 +114,8 @@ class TaskCanceller:
         self._runtime.flush()
 
     def _cancel_at_actor(self, message: CancelTask, record: ActorRecord | None) -> None:
-        """For a call that a crashed owner may have sent. Its successor may have no channel to the actor yet."""
+        """Asks an actor to cancel a call that a crashed owner may have sent. Its successor may have no channel to the
+        actor yet."""
         if record is not None and record.state == ActorState.ALIVE:
             self._attempts.send(record.worker_id, record.endpoint, message)
             self._runtime.flush()

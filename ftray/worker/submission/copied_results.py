@@ -28,7 +28,7 @@ log = logging.getLogger("ftray.worker")
 
 class _Event(NamedTuple):
     message: Message | None
-    """None for the end of the channel."""
+    """The held message; None stands for the end of the channel."""
     handle: Callable[[], None]
 
 
@@ -68,7 +68,8 @@ class CopiedResults:
         holds.release()
 
     def on_closed(self, lease: Lease, handle: Callable[[], None]) -> None:
-        """A result with references is lost with its worker, since a roll call would not find them here."""
+        """Holds the end of a channel behind its results. A result with references is lost with its worker, since a roll
+        call would not find them here."""
         self._dispatcher.close(lease)
         if any(_has_references(each.message) for each in self._held.results(lease)):
             self.give_up(lease)

@@ -35,7 +35,7 @@ def _is_wanted(attempt: TaskRecord) -> bool:
 
 
 class OwnerCosts:
-    """The callbacks are set when their components are built."""
+    """The cost accounting of one owner. Its callbacks are set when their components are built."""
 
     def __init__(self, runtime: Runtime, dispatcher: TaskDispatcher) -> None:
         self._runtime = runtime
@@ -45,16 +45,16 @@ class OwnerCosts:
         self.count_finished: Callable[[], None] = lambda: None
         """Adds the attempts that have succeeded since the last call to the ledger."""
         self.hand_over: Callable[[], None] = lambda: None
-        """In a worker: sends the nested time to the owner of the running task."""
+        """Sends a worker's nested time to the owner of its running task."""
         self.lacks_machines: Callable[[], bool] = lambda: False
         self.saw_loss = False
-        """This owner has warned of a lost node."""
+        """Whether this owner has warned of a lost node."""
         self._suspect_since_ms: dict[bytes, float] = {}
         self._waits: list[tuple[float, float]] = []
         self._waiting_since_s: float | None = None
         self._watching = False
         self.attempts: deque[AttemptRow] = deque(maxlen=runtime.config.task_events_max)
-        """Those since the last report."""
+        """The attempts that were noted since the last report."""
 
     # --- run times ----------------------------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class OwnerCosts:
         self.note(where, replace(attempt, attempt=number), RAISED_AND_RETRIED, reason, work_us / 1e3)
 
     def on_unused(self, lease: Lease, attempt: TaskRecord, work_us: int) -> None:
-        """An attempt has returned after another one."""
+        """Counts an attempt that returned after another one had won as repeated work."""
         self.note(lease, attempt, OVERTAKEN, "another attempt returned first", work_us / 1e3)
         self.add(self.ended(attempt, work_us), useful=False)
 
@@ -143,7 +143,7 @@ class OwnerCosts:
         return self.ledger.ended(attempt, work_us) if _is_wanted(attempt) else None
 
     def on_lease_lost(self, lease: Lease) -> None:
-        """Called while the lease still has its tasks."""
+        """Accounts for the attempts on a lost lease. Call it while the lease still has its tasks."""
         self.add(self.lost(lease), useful=False)
 
     def lost(self, place: Lease | ActorCalls, attempt: TaskRecord | None = None) -> Work | None:

@@ -31,7 +31,8 @@ from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 
 OnResolved = Callable[[TaskRecord, Entry | None], None]
-"""Called with a WAITING task whose dependencies are all ready (None), or with the one that has failed."""
+"""A callback. It is called with a WAITING task whose dependencies are all ready (None), or with the one that has
+failed."""
 
 
 class DependencyWaiter:
@@ -253,8 +254,8 @@ class DependencyResolver:
         """Replaces arguments that exceed the message limit with an error for the worker to raise."""
         error = error_payload(
             ValueError(
-                f"the small arguments of {task.function.name} have {size:,} bytes in all, more than a message may have "
-                f"(frame_bytes_max is {self._runtime.config.frame_bytes_max:,}): pass a list of their "
+                f"the small arguments of {task.function.name} have {size:,} bytes in total, which exceeds the message "
+                f"limit (frame_bytes_max is {self._runtime.config.frame_bytes_max:,}): pass a list of their "
                 "references, and get them in the task"
             )
         )

@@ -29,7 +29,7 @@ from ftray.worker.submission.task_manager import TaskManager
 REVIEW_MS = 2 * fatal_work.TOGETHER_MS
 START_WAIT_MS = 600_000.0
 """A task that finds no node for so long lets the next one have its trial."""
-AWAITS_TRIAL = "has lost several nodes in a row, and waits to run apart from the tasks that were beside it"
+AWAITS_TRIAL = "has lost several nodes in a row, and waits to run apart from the other tasks of those nodes"
 
 
 class Phase(enum.Enum):
@@ -54,7 +54,7 @@ class _Candidate(Struct, eq=False):
     task: TaskRecord
     losses: Losses
     since_ms: float
-    """The start of its phase."""
+    """The time at which the candidate entered its phase."""
     phase: Phase = Phase.LOST
     trial_ms: float = 0.0
     lock: ClusterLock | None = None
@@ -93,7 +93,7 @@ class FatalTasks:
             self._deaths.on_loss(task.losses, loss)
 
     def may_be_fatal(self, task: TaskRecord, unconfirmed: int) -> bool:
-        """Whether its next attempt has to be a trial, if so many more of its nodes turn out to be dead."""
+        """Whether a task's next attempt has to be a trial, if `unconfirmed` more of its nodes turn out to be dead."""
         if task.node_retries_left is None:
             return False
         limit = self._runtime.config.fatal_node_losses
@@ -144,7 +144,8 @@ class FatalTasks:
         return task.state is not PAUSED and waited_ms > START_WAIT_MS
 
     def _has_news(self, candidate: _Candidate, waited_ms: float) -> bool:
-        """Whether the death of its last node is known, with those of its group, or is no longer expected."""
+        """Whether the death of the candidate's last node is known, with those of its group, or is no longer
+        expected."""
         died_ms = self._deaths.time_of_death(candidate.losses.attempts[-1])
         if died_ms is None:
             return waited_ms > self._runtime.config.heartbeat_timeout_ms + fatal_work.NEWS_EARLY_MS

@@ -37,7 +37,7 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
 STUCK_TICKS = 10
-"""A lease is fenced if tasks still wait behind one that has run for so many ticks. They were recalled at the first."""
+"""A lease is fenced if tasks still wait behind one that has run for this many ticks, despite their recall."""
 STUCK_TICKS_MAX = STUCK_TICKS << 10
 
 

@@ -96,7 +96,7 @@ class GarbageCollector:
         self._waits = Waits()
         self._check_ms = self._allowed_ms = -inf
         self._start_ms = inf
-        """When the next collection is scheduled."""
+        """The time for which the next collection is scheduled."""
         self._samples: dict[int, bytes] = {}
         """One queued task of each class that lacks leases. The class has advanced when that task leaves its queue."""
 

@@ -38,10 +38,10 @@ class OwnerHistory:
         self.objects = Losses("objects_lost", self._report)
         self._incarnations: dict[bytes, int] = {}
         self._cut_calls: dict[bytes, list[TaskRecord]] = {}
-        """By actor: the calls of a broken channel, until the GCS gives the cause."""
+        """The calls of each actor's broken channel, until the GCS gives the cause."""
         self._cut_work: dict[bytes, Work | None] = {}
         self._actor_faults: dict[bytes, str] = {}
-        """By actor: the fault that ended the incarnation which the calls went to."""
+        """The fault that ended the incarnation to which each actor's calls were sent."""
 
     def on_incarnations(self, incarnations: Mapping[bytes, int]) -> None:
         self._incarnations.update(incarnations)
@@ -111,7 +111,7 @@ class OwnerHistory:
         self._link_calls(record.actor_id)
 
     def on_calls_survived(self, actor_id: bytes) -> None:
-        """Only the channel had broken."""
+        """Records that an actor was alive when its calls were cut off: only the channel had broken."""
         self._costs.add(self._cut_work.pop(actor_id, None), useful=False)
         self._cut_calls.pop(actor_id, None)
 
@@ -155,7 +155,7 @@ class OwnerHistory:
                 link.send(RecordHistory(), encode_batch(batch))
 
     def close(self) -> None:
-        """This process is about to exit."""
+        """Closes the history, because this process is about to exit."""
         self.tasks.settle_all("tasks_cancelled", system.wall_time())
         self.objects.settle_all("objects_released", system.wall_time())
         self._send()

@@ -39,7 +39,7 @@ def _needs_only_group_resources(cls: ClassQueue) -> bool:
 
 
 class AwaitedNode(str):
-    """Why a class is infeasible, if its tasks wait for the replacement of a lost node."""
+    """The reason why a class is infeasible, if its tasks wait for the replacement of a lost node."""
 
 
 class LeaseRequests:
@@ -161,7 +161,7 @@ class LeaseRequests:
             option = ENTRYPOINT_OPTIONS.get(held[0], "entrypoint_resources")
             why = (
                 f"this job's entrypoint keeps the {self.entrypoint_resources[held[0]]:g} {held[0]} of its {option} "
-                "while it waits; if entrypoints hold all, stop a job and submit it with less"
+                "while it waits; if entrypoints hold all of that resource, stop a job and submit it with less"
             )
         return f"queued for a lease of {needs}" + (f" ({why})" if why else "")
 

@@ -45,7 +45,8 @@ class LostObjects:
         self.review([object_id for objects in self.by_task.values() for object_id in objects], "objects_found")
 
     def review(self, object_ids: Iterable[bytes], kind: str, rerun: bool = False) -> None:
-        """Reports those that have an outcome: `kind` if they are readable. A `rerun` may use a node that rejoined."""
+        """Reports the lost objects that now have an outcome, which is `kind` if they are readable. A `rerun` may use a
+        node that rejoined."""
         for object_id in object_ids:
             objects = self.by_task.get(object_id[:TASK_ID_BYTES])
             if objects is None or object_id not in objects:

@@ -33,15 +33,15 @@ WARN_INTERVAL_MS = 60_000.0
 """One lost node can damage many groups; a process warns about the first one only."""
 
 OnSettled = Callable[[bool], None]
-"""Called once: True when all of a group's bundles are placed, False when it is removed."""
+"""A callback that is called once: with True when all of a group's bundles are placed, False when it is removed."""
 
 
 class _WatchedGroup(Struct, eq=False):
     created: bool = False
     unplaced_s: float | None = None
-    """Since when it lacks bundles, in Unix time."""
+    """The Unix time since which the group has lacked bundles."""
     waiters: dict[bytes, OnSettled] = {}
-    """By the object that each resolves."""
+    """The callbacks that wait for the group, by the object that each resolves."""
     prune_above: int = 0
     classes: list[ClassQueue] = []
 

@@ -46,7 +46,7 @@ TOPICS_MAX = 10_000
 
 
 class ProgressFiles(Protocol):
-    """See `checkpoints/progress_files.py`. The methods block."""
+    """The files of saved progress (`checkpoints/progress_files.py`). The methods block."""
 
     def write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None: ...
     def read(self, checkpoint: Checkpoint, call: str) -> list[StoredPart]: ...
@@ -54,7 +54,7 @@ class ProgressFiles(Protocol):
 
 
 class ProgressTurns:
-    """In an owner, under the runtime's lock."""
+    """Gives an owner's attempts their turns to save progress. Methods run under the runtime's lock."""
 
     def __init__(self, runtime: Runtime, peers: Peers, tasks: TaskManager, keeper: ProgressKeeper) -> None:
         self._runtime = runtime
@@ -164,7 +164,7 @@ class ProgressKeeper:
         self.space = ProgressSpace(objects)
         self._warned: set[str] = set()
         self.files: ProgressFiles | None = None
-        """Set in the driver of a job with a checkpoint directory."""
+        """The files of saved progress. Only the driver of a job with a checkpoint directory has them."""
         self.slots: dict[bytes, _Slot] = {}
         self._ended = Ended()
         peers.serve(SaveProgress, lambda peer, query, reply: self._start(query, partial(self._save, query), reply))
@@ -243,7 +243,7 @@ class ProgressKeeper:
         log.warning("%s", text)
 
     def on_process_dead(self, worker_id: bytes) -> None:
-        """The process has no successor, so its tasks never run again."""
+        """Drops the progress of a dead owner's tasks. It has no successor, so they never run again."""
         for task_id in [x for x, slot in self.slots.items() if slot.owner == worker_id]:
             self._drop(task_id)
 
@@ -258,7 +258,7 @@ class ProgressKeeper:
         reply(b"")
 
     def forget(self, query: ForgetProgress) -> None:
-        """Under the lock."""
+        """Drops the progress of a task that has ended. Call it under the lock."""
         self._ended.add(query.task_id, query.last_turn)
         slot = self.slots.get(query.task_id)
         # A reconstruction may have saved its own progress meanwhile.

@@ -30,7 +30,7 @@ class Segment:
         self._size_bytes = 0
 
     def add(self, data: bytes) -> StoredPart:
-        """Raises OSError."""
+        """Stores one part of a saved value. Raises OSError."""
         if self.fd is None:
             return lambda: data
         offset = self._size_bytes

@@ -143,7 +143,7 @@ class Recovery:
         return count
 
     def _on_read(self, object_ids: list[bytes]) -> None:
-        """Not under the lock."""
+        """Tells the recovery logic that the owner has read these objects. Call it without the lock."""
         with self._runtime.lock:
             if not self._logic.stranded:
                 self._store.on_read = None

@@ -36,7 +36,7 @@ class _Retired(Struct, eq=False):
     original: ActorCalls
     recipe: Recipe
     current: ActorCalls | None
-    """Where reruns are queued."""
+    """The call queue that takes the reruns."""
     started: bool = True
     """Whether `current` was registered with the GCS."""
     busy_ms: float = 0.0

@@ -86,21 +86,21 @@ class StreamRecord:
 
     def __init__(self, task: TaskRecord, state: Stream) -> None:
         self.task: TaskRecord | None = task
-        """None when it has ended."""
+        """The stream's task; None once it has ended."""
         self.task_id = task.task_id
         self.state = state
         self.offset = 1 if task.num_returns == DYNAMIC else 0
         """The return index of item 0."""
         self.worker_id = b""
         self.endpoint = ""
-        """Where the newest item came from."""
+        """The worker that has sent the newest item."""
         self.newest = -1
         """The newest item of this attempt."""
         self.last_lost = -1
         self.head_id = b""
         self.head: Entry | None = None
         self.unreported_from = -1
-        """From this item on, the previous attempt may have stored items without reporting them."""
+        """The first item from which on the previous attempt may have stored items without reporting them."""
 
     @property
     def completion_id(self) -> bytes:
@@ -415,7 +415,7 @@ class StreamManager:
         self._runtime.run_effects()
 
     def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:
-        """Not under the lock."""
+        """Builds the list of references that a "dynamic" task returns. Call it without the lock."""
         refs: list[ObjectRef[Any]] = [ObjectRef(object_id, self._objects) for object_id in ids]
         object_id = record.completion_id
         value: Resolution | None = None

@@ -52,7 +52,7 @@ _WORK = 5
 
 
 def lease_site(lease: Lease, task: TaskRecord | None = None) -> Site:
-    """With the resources of `task`, which may share the lease of another class."""
+    """The site of a lease. It has the resources of `task` if given, which may share the lease of another class."""
     return site_of((task or lease).cls.resources, b"", lease.node_id, lease.worker_id, lease.pid)
 
 
@@ -125,7 +125,7 @@ class TaskLog:
         self._counted_runs = len(self._runs) - 1
 
     def on_failed(self, task: TaskRecord, error: object) -> None:
-        """`error` is an exception, or a packed one."""
+        """Logs a task that has failed. `error` is an exception, or a packed one."""
         where, work_us = task.last_run or (waiting_site(task), None)
         function = task.function
         site = lease_site(where, task) if isinstance(where, Lease) else where

@@ -42,7 +42,7 @@ INDEX0 = RETURN_INDEX[0]
 
 
 class CheckpointedTasks(Protocol):
-    """See `checkpoints/calls.py`."""
+    """What the task manager tells the checkpoints of a job (`checkpoints/calls.py`)."""
 
     def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool: ...
 
@@ -90,7 +90,7 @@ class TaskManager:
         self.oom_kills: dict[bytes, int] = {}
         """How often each unfinished task was killed for lack of memory."""
         self.on_end: dict[bytes, Callable[[bool], object]] = {}
-        """By task that has progress: what to call when it ends, with whether it has failed."""
+        """The callback for the end of each task that has saved progress. Its argument is whether the task failed."""
         self.partial: dict[bytes, tuple[int, int]] = {}
         """Running tasks that have delivered some returns -> the latest attempt, and its latest return."""
 
@@ -423,7 +423,7 @@ class TaskManager:
             self.table.park(task, PAUSED, reason)
 
     def resume(self, task: TaskRecord) -> bool:
-        """Takes up a paused task. False if it has been cancelled or abandoned."""
+        """Resumes a paused task. Returns False if it has been cancelled or abandoned."""
         if task.state is not PAUSED:
             return False
         self.table.move(task, SETTLING)

@@ -154,7 +154,7 @@ class TaskReplies:
         self._dispatch()
 
     def _on_exiting(self, lease: Lease, task_id: bytes, work_us: int = -1) -> TaskRecord | None:
-        """The worker exits after its reply to this task."""
+        """Ends a lease whose worker exits after its reply to this task. Returns the task."""
         self._channels.pop(lease.worker_id, None)
         return self._dispatcher.leaving(lease, task_id, work_us)
 

@@ -197,7 +197,7 @@ class TaskSubmitter:
                 self.leases.send()
 
     def defer(self, task: TaskRecord, payload: bytes, reason: str) -> None:
-        """Like `submit` for a task with a fixed number of returns, but it waits for `start`. `reason` says why."""
+        """Submits a task with a fixed number of returns, which then waits for `start`. `reason` says why."""
         runtime = self._runtime
         if runtime.released:
             runtime.process_releases()

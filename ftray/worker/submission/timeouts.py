@@ -29,7 +29,8 @@ from ftray.worker.submission.task_manager import TaskManager
 CHECK_MAX_MS = 10_000.0
 SUSPECT_CHECK_MS = 200.0
 KILL_WAIT_MS = 2_000.0
-"""After this the owner closes the channel itself: a process in an uninterruptible system call survives SIGKILL."""
+"""The owner closes the channel itself this long after a kill: a process in an uninterruptible system call survives
+SIGKILL."""
 
 
 class TimedOut(str):

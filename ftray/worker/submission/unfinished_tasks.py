@@ -54,7 +54,7 @@ class Group(NamedTuple):
     site: Site
     reason: str | Callable[[TaskRecord], str]
     may_run: bool = False
-    """Their worker may have started them, so `state` is a guess."""
+    """Whether the worker may have started these tasks, so that `state` is a guess."""
 
     def reason_of(self, task: TaskRecord) -> str:
         return self.reason if isinstance(self.reason, str) else self.reason(task)
@@ -103,7 +103,7 @@ class UnfinishedTasks:
             yield from self._groups_of(tasks)
 
     def _groups_of(self, tasks: list[TaskRecord]) -> Iterator[Group]:
-        """For tasks of one kind. Those on leases have been listed."""
+        """Groups tasks of one kind by their state. Tasks on leases have been listed already."""
         first = tasks[0]
         calls = tasks[0].actor
         state = first.state

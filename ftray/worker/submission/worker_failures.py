@@ -64,7 +64,7 @@ class WorkerFailures:
         self._oom = oom
         self.fatal = fatal
         self.interrupted: Counter[bytes] = Counter()
-        """By node, the tasks that its loss has interrupted."""
+        """The number of tasks that the loss of each node has interrupted."""
 
     def revoke(self, lease_id: int, why: str) -> None:
         """Gives up a lease because of a lost node, whatever the state of its channel."""
@@ -79,7 +79,7 @@ class WorkerFailures:
             self.on_lease_lost(lease, why)
 
     def on_suspects(self, suspects: frozenset[bytes]) -> None:
-        """The cluster has other nodes, and these are suspect."""
+        """Applies the current set of suspect nodes. The report also shows that the cluster has other nodes."""
         self._retries.has_peers = True
         self._tasks.costs.on_suspects(suspects)
         self._recovery.enable()
