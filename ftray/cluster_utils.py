@@ -360,6 +360,7 @@ class Cluster:
 
     def _alive(self) -> set[int]:
         """Returns the pids of the nodes that the cluster considers alive; empty if no head responds."""
+        from ftray.wire.node_queries import GetStatus
         from ftray.wire.placement import is_driver_node
         from ftray.wire.tool_client import ToolClient
 
@@ -368,7 +369,7 @@ class Cluster:
                 continue
             try:
                 with ToolClient(head.ready["raylet_endpoint"], bytes.fromhex(self.token)) as client:
-                    tables = client.query("status")["gcs"]
+                    tables = client.ask(GetStatus())["gcs"]
             except (OSError, FtrayError):
                 continue
             if tables is None:  # it has reached no leader

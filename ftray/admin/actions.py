@@ -16,6 +16,8 @@ from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KillActor, Ma
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.gcs.state.tables import Table
 from ftray.wire.filters import LIMIT_MAX
+from ftray.wire.head_queries import GetHeadStatus
+from ftray.wire.node_queries import CancelAtOwner
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED
 
 
@@ -47,8 +49,8 @@ def cancel_task(connection: ClusterConnection, task_id: str, force: bool = False
     nodes = Nodes(connection, connection.timeout_s)
     view = nodes.view()
     view.nodes[:] = [node for node in view.nodes if node.node_id.hex() == task["owner_node_id"]]
-    arguments = {"task_id": task["task_id"], "force": force, "pid": task["owner_pid"]}
-    ((_, answer),) = nodes.ask_some(view, "cancel", arguments)
+    query = CancelAtOwner(task["task_id"], force, task["owner_pid"])
+    ((_, answer),) = nodes.ask_some(view, lambda node: query)
     owner = answer["processes"][0]
     if owner["answer"] is None:
         raise FtrayError(f"the task's owner, {owner['kind']} {owner['pid']}, did not confirm: {owner['error']}")
@@ -96,15 +98,13 @@ def kill_node(connection: ClusterConnection, node: str) -> dict[str, Any]:
 
 def _check_majority(connection: ClusterConnection, head: dict[str, Any]) -> None:
     heads = connection.heads()[1]
-    others: list[tuple[str, str, dict[str, Any]]] = [
-        (endpoint, "heads", {}) for endpoint in heads if endpoint != head["endpoint"]
-    ]
+    others = [(endpoint, GetHeadStatus()) for endpoint in heads if endpoint != head["endpoint"]]
     if not others:
         raise FtrayError(
             f"node {head['node_id'][:12]} is the only head, and the cluster would end with it: to end the cluster, run "
             "`ftray stop` on its machines"
         )
-    left = sum(not reply.error for reply in connection.query(others, connection.timeout_s))
+    left = sum(not reply.error for reply in connection.ask(others, connection.timeout_s))
     if 2 * left <= len(heads):
         raise FtrayError(
             f"node {head['node_id'][:12]} is a head, and only {left} of {len(heads)} would be left, which is no "

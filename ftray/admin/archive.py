@@ -7,13 +7,15 @@ copy counts. A head that does not answer has none.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any
-
-import msgspec
+from typing import TypeVar
 
 from ftray.admin.connection import ClusterConnection
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.wire.archive import FILES, READ, SAMPLES, LogCopy, SampleCopy
+from ftray.wire.archive import LogCopy, SampleCopy
+from ftray.wire.node_queries import ListArchivedLogs, ReadArchivedLog, ReadArchivedSamples
+from ftray.wire.queries import NodeQuery
+
+A = TypeVar("A")
 
 TIMEOUT_S = 2.0
 
@@ -34,25 +36,24 @@ class ArchiveReader:
 
     def files(self, node_ids: Sequence[str], glob: str) -> list[LogCopy]:
         """The files whose names match, without their data."""
-        answers = self._ask(FILES, {"node_ids": node_ids, "glob": glob}, list[LogCopy]) if node_ids else []
+        answers = self._ask(ListArchivedLogs(list(node_ids), glob)) if node_ids else []
         copies = sorted((each for answer in answers for each in answer), key=_progress)
         return sorted({(each.node_id, each.name): each for each in copies}.values(), key=lambda each: each.name)
 
     def read(self, node_id: str, name: str) -> tuple[float, LogCopy | None]:
         """When a head last heard from the node, which is 0 if none has a copy of it, and the file."""
-        answers = self._ask(READ, {"node_id": node_id, "file": name}, tuple[float, LogCopy | None])
+        answers = self._ask(ReadArchivedLog(node_id, name))
         copies = [copy for _, copy in answers if copy is not None]
         return max((heard_s for heard_s, _ in answers), default=0.0), max(copies, key=_progress, default=None)
 
     def samples(self, node_ids: Sequence[str], window_s: float, stride: int) -> dict[str, SampleCopy]:
-        arguments = {"node_ids": node_ids, "window_s": window_s, "stride": stride}
-        answers = self._ask(SAMPLES, arguments, list[SampleCopy]) if node_ids else []
+        answers = self._ask(ReadArchivedSamples(list(node_ids), window_s, stride)) if node_ids else []
         copies = sorted((each for answer in answers for each in answer), key=lambda each: len(each.samples))
         return {each.node_id: each for each in copies}
 
-    def _ask(self, what: str, arguments: dict[str, Any], kind: Any) -> list[Any]:
-        replies = self._connection.query([(head, what, arguments) for head in self._heads], TIMEOUT_S)
-        return [msgspec.msgpack.decode(reply.payload, type=kind) for reply in replies if not reply.error]
+    def _ask(self, query: NodeQuery[A]) -> list[A]:
+        replies = self._connection.ask([(head, query) for head in self._heads], TIMEOUT_S)
+        return [reply.answer() for reply in replies if not reply.error]
 
 
 def _progress(copy: LogCopy) -> tuple[int, int]:

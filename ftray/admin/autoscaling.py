@@ -17,6 +17,7 @@ from ftray.autoscaler.status import Status
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import Table, kv_key
+from ftray.wire.node_queries import GetAutoscalerStatus
 
 QUERY_TIMEOUT_S = 3.0
 START_WAIT_S = 3.0
@@ -49,10 +50,9 @@ def read_status(connection: ClusterConnection, timeout_s: float = QUERY_TIMEOUT_
         return None
     spec = decode(next(iter(rows.values())).value, StoredSpec).spec
     error = "no head leads"
-    for reply in connection.query([(each, "autoscaler", {}) for each in _head_ports(connection)], timeout_s):
+    for reply in connection.ask([(each, GetAutoscalerStatus()) for each in _head_ports(connection)], timeout_s):
         if not reply.error:
-            found: dict[str, Any] = reply.json()
-            return found
+            return reply.answer()
         error = reply.error
     unknown = Status(name=spec.name, provider=spec.provider, state="unknown", error=error, max_nodes=spec.max_nodes)
     return dict(msgspec.to_builtins(unknown))

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from ftray import system
-from ftray.admin.node_queries import KeptLinks, NodeReply, query_nodes
+from ftray.admin.node_queries import KeptLinks, NodeReply, TypedReply, ask_with, query_nodes
 from ftray.config import Config, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
@@ -33,6 +33,7 @@ from ftray.session.addresses import AUTO, describe_local_clusters, sessions_at
 from ftray.session.folders import find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import CANNOT_CONNECT, Reactor
 from ftray.wire.tls_setting import tls_dir_of
 
@@ -44,6 +45,8 @@ NO_LEADER_NOTICE_S = 2.0
 MAJORITY_REMEDY = "A majority of the heads must run: `ftray heads list` shows those to start again"
 READER_WAIT_S = 0.002
 """How often a thread checks for its reply while another thread drives the reactor."""
+
+A = TypeVar("A")
 
 Tables = dict[Table, dict[bytes, Any]]
 
@@ -267,17 +270,26 @@ class ClusterConnection:
 
     # --- raylets ------------------------------------------------------------------------------------------------------
 
+    def ask(
+        self,
+        queries: Sequence[tuple[str, NodeQuery[A]]],
+        timeout_s: float,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
+    ) -> list[TypedReply[A]]:
+        """Sends each `(endpoint, query)` to its raylet, and returns the replies in order.
+
+        Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
+        asked through a head, so it may get a query twice. One that is frozen or cut off costs only `connect_timeout_s`.
+        """
+        return ask_with(lambda named: self.query(named, timeout_s, connect_timeout_s), queries)
+
     def query(
         self,
         queries: Sequence[tuple[str, str, dict[str, Any]]],
         timeout_s: float,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> list[NodeReply]:
-        """Sends each `(endpoint, query, arguments)` to its raylet, and returns the replies in order.
-
-        Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
-        asked through a head, so it may get a query twice. One that is frozen or cut off costs only `connect_timeout_s`.
-        """
+        """Like `ask`, for queries that are given as `(endpoint, name on the wire, arguments)`."""
         return query_nodes(self._reactor, self._gcs, self.wait, queries, timeout_s, connect_timeout_s, self.kept_links)
 
     @contextmanager

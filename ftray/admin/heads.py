@@ -10,6 +10,7 @@ from typing import Any
 
 from ftray.admin.connection import ClusterConnection
 from ftray.gcs.state.tables import Table
+from ftray.wire.head_queries import GetHeadStatus
 
 TIMEOUT_S = 2.0
 _SHOWN = ("role", "term", "last_index", "commit_index", "applied_index", "pid")
@@ -22,11 +23,11 @@ def read_heads(connection: ClusterConnection) -> dict[str, Any]:
     todo = [each for each in connection.address.heads if each.startswith("tcp:")]
     asked = set(todo)
     while todo:
-        for endpoint, reply in zip(todo, connection.query([(each, "heads", {}) for each in todo], TIMEOUT_S)):
+        for endpoint, reply in zip(todo, connection.ask([(each, GetHeadStatus()) for each in todo], TIMEOUT_S)):
             if reply.error:
                 failures[endpoint] = reply.error
             else:
-                status = reply.json()
+                status = reply.answer()
                 statuses[status["endpoint"]] = status
         todo = sorted({each for status in statuses.values() for each in status["heads"]}.difference(asked, statuses))
         asked.update(todo)

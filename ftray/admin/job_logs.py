@@ -19,6 +19,7 @@ from ftray.admin.connection import ClusterConnection
 from ftray.admin.job_records import Attempt, Job, LogTail
 from ftray.admin.jobs import JobTable
 from ftray.gcs.state.namespaces import JOB_LOG_TAILS
+from ftray.wire.node_queries import ReadJobLog
 from ftray.wire.text import visible
 
 TAIL = "tail"
@@ -88,7 +89,7 @@ class JobLogs:
 
     def _fetch(self, job: Job, attempt: Attempt, offset: int, ended: bool, follow: bool) -> _Piece | None:
         """The earliest data at or after the offset. None: try again."""
-        arguments = {"name": job.log_name(attempt.incarnation), "offset": offset}
+        query = ReadJobLog(job.log_name(attempt.incarnation), offset)
         pieces: list[_Piece] = []
         asked = False
 
@@ -97,8 +98,8 @@ class JobLogs:
             return any(offset < 0 or x.offset == offset if x.data else not ended for x in pieces)
 
         for node_ids in self._sources(attempt):
-            queries = [(node.endpoint, "job_log_read", arguments) for node in self._table.live(node_ids)]
-            replies = [reply.json() for reply in self._connection.query(queries, NODE_TIMEOUT_S) if not reply.error]
+            queries = [(node.endpoint, query) for node in self._table.live(node_ids)]
+            replies = [reply.answer() for reply in self._connection.ask(queries, NODE_TIMEOUT_S) if not reply.error]
             if node_ids and node_ids[0] not in (attempt.node_id, *attempt.log_copies):
                 replies = [each for each in replies if each["data"]]  # A head does not know where the output ends.
             else:

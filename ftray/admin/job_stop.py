@@ -8,14 +8,13 @@ Rejected: the grace time in the GCS's record of the job (every node would read i
 
 from __future__ import annotations
 
-from typing import Any
-
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.job_records import PENDING, RUNNING
 from ftray.admin.jobs import JobTable, not_found
 from ftray.admin.nodes import Nodes
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
+from ftray.wire.node_queries import StopJobs
 
 NOTICE_TIMEOUT_S = 1.0
 """A node that misses the notice gives its workers the time that they have at any job's end."""
@@ -38,14 +37,14 @@ def stop_job(connection: ClusterConnection, job_id: str, grace_s: float | None =
         return False
     nodes = Nodes(connection, connection.timeout_s)
     endpoints = {node.node_id.hex(): nodes.endpoint(node) for node in nodes.view().nodes}
-    notice: dict[str, Any] = {"job_ids": job["job_ids"], "grace_s": grace_s, "submitted": job["type"] == "SUBMISSION"}
+    notice = StopJobs(job["job_ids"], grace_s, submitted=job["type"] == "SUBMISSION")
     if job["job_ids"]:
-        connection.query([(each, "stop_job", notice) for each in endpoints.values()], NOTICE_TIMEOUT_S)
+        connection.ask([(each, notice) for each in endpoints.values()], NOTICE_TIMEOUT_S)
     if job["type"] == "SUBMISSION":
         return table.stop(job_id, grace_s)
     if (endpoint := endpoints.get(job["driver_node_id"])) is None:
         return False  # It has ended with its node.
-    (reply,) = connection.query([(endpoint, "stop_job", notice | {"drivers": True})], connection.timeout_s)
+    (reply,) = connection.ask([(endpoint, StopJobs(job["job_ids"], grace_s, drivers=True))], connection.timeout_s)
     if reply.error:
         driver = job["driver_info"]
         raise FtrayError(

@@ -23,6 +23,7 @@ from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import NAMESPACE
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, NodeRecord, NodeState, Table
 from ftray.ids import HEAD_RESOURCE
+from ftray.wire.node_queries import DeleteJobLogs
 from ftray.wire.text import is_text, visible
 
 FINISHED_MAX = 1_000
@@ -188,8 +189,8 @@ class JobTable:
                 for node_id in dict.fromkeys((attempt.node_id, *attempt.log_copies, *heads)):
                     logs.setdefault(node_id, []).append(job.log_name(attempt.incarnation))
         # A node that misses this deletes the files when it reaches its own limit.
-        queries = [(node.endpoint, "job_log_delete", {"names": logs[node.node_id]}) for node in self.live([*logs])]
-        connection.query(queries, DELETE_LOGS_TIMEOUT_S)
+        queries = [(node.endpoint, DeleteJobLogs(logs[node.node_id])) for node in self.live([*logs])]
+        connection.ask(queries, DELETE_LOGS_TIMEOUT_S)
 
     def heads(self) -> list[bytes]:
         """The nodes to which draining nodes hand over their copies of jobs' output."""

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from glob import escape
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection
@@ -26,13 +26,16 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.session.log_folder import CHUNK_BYTES, check_request, chunk_of_copy, list_files, read_chunk
 from ftray.session.log_folder import LogChunk as LogChunk
+from ftray.wire.node_queries import GLOB_CHARS_MAX, ListLogs, ReadLog
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import LogFiles
 
 logger = logging.getLogger("ftray")
 
 TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 10.0
 FOLLOW_S = 0.2
-GLOB_CHARS_MAX = 255
 START = "0-0-0"
 """The cursor before a log's first file."""
 
@@ -110,8 +113,8 @@ class ClusterLogs:
         matches = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
         nodes = [each for each in matches if each.state is NodeState.ALIVE]
         remote = [each for each in nodes if each.node_id.hex() != self._local_id]
-        queries = [(each.endpoint, "logs", {"glob": glob}) for each in remote]
-        replies = dict(zip((each.node_id for each in remote), self._connection.query(queries, self._timeout_s)))
+        queries = [(each.endpoint, ListLogs(glob)) for each in remote]
+        replies = dict(zip((each.node_id for each in remote), self._connection.ask(queries, self._timeout_s)))
         listing = LogListing([], [], {})
         for record in nodes:
             where = {"node_id": record.node_id.hex(), "hostname": record.hostname}
@@ -120,7 +123,9 @@ class ClusterLogs:
                 listing.unanswered.append({**where, "error": reply.error})
                 continue
             folder = self._local_folder
-            answer: Any = reply.json() if reply is not None else {"directory": folder, "files": list_files(folder)}
+            answer: LogFiles = (
+                reply.answer() if reply is not None else {"directory": folder, "files": list_files(folder)}
+            )
             listing.directories[where["node_id"]] = answer["directory"]
             listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
         dead = {each.node_id.hex(): each for each in matches if each.state is not NodeState.ALIVE}
@@ -180,20 +185,21 @@ class ClusterLogs:
         """Reads from `cursor`, or else from the start of the last `lines` lines, or else from the byte `offset`.
         Raises FtrayError if the node does not answer."""
         check_request(log.name, lines, offset, cursor, CHUNK_BYTES)
-        request = {"lines": lines, "offset": offset, "cursor": cursor, "size_bytes_max": CHUNK_BYTES}
         if log.node_id and log.node_id == self._local_id:
-            return read_local(self._local_folder, log, **request)
+            return read_local(
+                self._local_folder, log, lines=lines, offset=offset, cursor=cursor, size_bytes_max=CHUNK_BYTES
+            )
         record = self._live.get(log.node_id) or self._node(log.node_id)
         if record.state is not NodeState.ALIVE:
             return self._read_copy(record, log, lines, offset, cursor)
-        (reply,) = self._connection.query(
-            [(record.endpoint, "log_read", {"file": log.name, **request})], READ_TIMEOUT_S
+        (reply,) = self._connection.ask(
+            [(record.endpoint, ReadLog(log.name, lines, offset, cursor, CHUNK_BYTES))], READ_TIMEOUT_S
         )
         if reply.error:
             if (record := self._node(log.node_id)).state is not NodeState.ALIVE:
                 return self._read_copy(record, log, lines, offset, cursor)
             raise FtrayError(f"node {log.node_id[:12]} did not send its log {log.name}: {reply.error}")
-        answer = reply.json()
+        answer = reply.answer()
         if answer is None:
             return _found(log, None, cursor)
         data = base64.b64decode(answer["data"])

@@ -21,6 +21,7 @@ from ftray.gcs.state import submissions
 from ftray.gcs.state.lifecycle import PARKED
 from ftray.gcs.state.tables import ActorState, GroupState, JobState, Table
 from ftray.wire.metrics import Descriptor, Kind, Labels
+from ftray.wire.node_queries import NodeTasks
 from ftray.wire.placement import is_driver_node
 from ftray.wire.task_reports import (
     FAILED,
@@ -108,7 +109,7 @@ def build(
     tables: Mapping[Table, Sequence[Any]] | None,
     heads: Mapping[str, Mapping[str, Any] | None],
     nodes: Mapping[str, Mapping[str, Any] | None],
-    tasks: Mapping[str, task_rows.NodeTasks],
+    tasks: Mapping[str, NodeTasks],
     autoscaler: Mapping[str, Any] | None = None,
 ) -> list[Family]:
     """`tables` has the records of the GCS. `heads` (by endpoint), `nodes` and `tasks` (by node id) have the replies.
@@ -181,10 +182,10 @@ def _add_autoscaler(families: Families, status: Mapping[str, Any]) -> None:
         families.add(events, {"event": event}, [status["totals"].get(event, 0)])
 
 
-def _add_tasks(families: Families, tasks: Mapping[str, task_rows.NodeTasks]) -> None:
+def _add_tasks(families: Families, tasks: Mapping[str, NodeTasks]) -> None:
     """Ended tasks are counted by node, so that no counter falls when a node dies or does not answer."""
 
-    def by_state(nodes: list[task_rows.NodeTasks]) -> Counter[str]:
+    def by_state(nodes: list[NodeTasks]) -> Counter[str]:
         counts: Counter[str] = Counter()
         for (_, _, state), count in task_rows.count(nodes, (), "").items():
             counts[state] += count

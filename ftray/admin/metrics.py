@@ -12,18 +12,20 @@ import time
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple
-
-import msgspec
+from typing import Any, NamedTuple, TypeVar
 
 from ftray.admin.archive import ArchiveReader
 from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.metric_families import Family, build
-from ftray.admin.task_rows import NodeTasks
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
-from ftray.wire.metrics import NODE_FIELDS, PACKED, QUERY, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
+from ftray.wire.head_queries import GetHeadStatus
+from ftray.wire.metrics import NODE_FIELDS, PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
+from ftray.wire.node_queries import GetMetrics, GetUtilization, ListTasks
+from ftray.wire.queries import NodeQuery
+
+A = TypeVar("A")
 
 TIMEOUT_S = 3.0
 SAMPLES_SUMMED_MAX, POINTS_MIN = 30_000, 30
@@ -41,18 +43,20 @@ def collect(connection: ClusterConnection) -> list[Family]:
         return build(None, {}, {}, {})
     endpoints = {node.node_id.hex(): node.endpoint for node in _live(tables[Table.NODES].values())}
     serving, heads = connection.heads()
-    asked = [(at, what) for at in endpoints.values() for what in (QUERY, "tasks")] + [(at, "heads") for at in heads]
-    replies = dict(zip(asked, connection.query([(at, what, {}) for at, what in asked], TIMEOUT_S)))
+    of_nodes: tuple[NodeQuery[Any], ...] = (GetMetrics(), ListTasks())
+    asked = [(at, query) for at in endpoints.values() for query in of_nodes]
+    asked += [(at, GetHeadStatus()) for at in heads]
+    replies = {(at, query.what): reply for (at, query), reply in zip(asked, connection.ask(asked, TIMEOUT_S))}
 
-    def answer(endpoint: str, what: str, kind: Any = Any) -> Any:
-        reply = replies[endpoint, what]
-        return None if reply.error else msgspec.json.decode(reply.payload, type=kind)
+    def answer(endpoint: str, kind: type[NodeQuery[A]]) -> A | None:
+        reply = replies[endpoint, kind.what]
+        return None if reply.error else kind.decode_answer(reply.payload)
 
     return build(
         {table: list(records.values()) for table, records in tables.items()},
-        {at: answer(at, "heads") for at in heads} or {serving: _SINGLE_HEAD},
-        {node_id: answer(at, QUERY) for node_id, at in endpoints.items()},
-        {node_id: tasks for node_id, at in endpoints.items() if (tasks := answer(at, "tasks", NodeTasks))},
+        {at: answer(at, GetHeadStatus) for at in heads} or {serving: _SINGLE_HEAD},
+        {node_id: answer(at, GetMetrics) for node_id, at in endpoints.items()},
+        {node_id: tasks for node_id, at in endpoints.items() if (tasks := answer(at, ListTasks))},
         autoscaler,
     )
 
@@ -84,14 +88,14 @@ def utilization(connection: ClusterConnection, window_s: float = math.inf, node_
     points = max(POINTS_MIN, SAMPLES_SUMMED_MAX // max(len(live), 1))
     stride = math.ceil(window_s / SAMPLE_INTERVAL_S / points) or 1
     now_s = time.time()
-    arguments = {"window_s": window_s, "stride": stride}
+    query = GetUtilization(window_s, stride)
     series: dict[str, NodeSamples] = {}
     unanswered = []
-    for node, reply in zip(live, connection.query([(x.endpoint, "utilization", arguments) for x in live], TIMEOUT_S)):
+    for node, reply in zip(live, connection.ask([(x.endpoint, query) for x in live], TIMEOUT_S)):
         if reply.error:
             unanswered.append({"node_id": node.node_id.hex(), "error": reply.error})
         else:
-            series[node.node_id.hex()] = NodeSamples.of(node, base64.b64decode(reply.json()["packed"]), now_s)
+            series[node.node_id.hex()] = NodeSamples.of(node, base64.b64decode(reply.answer()["packed"]), now_s)
     latest = {key: each.row(-1) for key, each in series.items()}
     archive = ArchiveReader(connection, records, [nodes[each["node_id"]].endpoint for each in unanswered])
     for key, copy in archive.samples([x for x in nodes if x not in series], window_s, stride).items():

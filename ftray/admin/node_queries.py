@@ -12,16 +12,21 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
+from ftray.waits.facts import FactsWanted
+from ftray.wire import node_queries as q
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Link, Reactor
+
+A = TypeVar("A")
 
 RELAY_AFTER_S = 0.25
 QUERIES_AT_ONCE = 128
@@ -29,12 +34,13 @@ QUERIES_AT_ONCE = 128
 SCAN_S = 0.02
 """How often the timeouts of the running queries are checked."""
 KEPT_FOR = frozenset(
-    (
-        "logs", "memory", "metrics", "process_usage", "start_times", "status", "task_stream", "tasks", "utilization",
-        "wait_facts",
+    kind.what
+    for kind in (
+        q.GetMemory, q.GetMetrics, q.GetProcessUsage, q.GetStartTimes, q.GetStatus, q.GetTaskStream, q.GetUtilization,
+        q.ListLogs, q.ListTasks, FactsWanted,
     )
 )  # fmt: skip
-"""These may be repeated, and leave nothing that ends with their link."""
+"""The queries that may use a kept link: they may be repeated, and leave nothing that ends with their link."""
 KEPT_QUERIES_MIN = 32
 KEPT_IDLE_S = 120.0
 
@@ -57,6 +63,29 @@ class NodeReply:
         if not self.done:
             self.error = error
             self.done = True
+
+
+class TypedReply(NamedTuple, Generic[A]):
+    """The reply to a declared query: `error`, or else an answer."""
+
+    query: NodeQuery[A]
+    error: str
+    payload: bytes
+
+    def answer(self) -> A:
+        """Decodes the answer. Raises FtrayError if there is none, and ValueError if it is malformed."""
+        if self.error:
+            raise FtrayError(self.error)
+        return self.query.decode_answer(self.payload)
+
+
+def ask_with(
+    send: Callable[[list[tuple[str, str, dict[str, Any]]]], list[NodeReply]],
+    queries: Sequence[tuple[str, NodeQuery[A]]],
+) -> list[TypedReply[A]]:
+    """Sends each `(endpoint, query)` through a function that takes queries by their names on the wire."""
+    replies = send([(endpoint, query.what, query.wire_arguments()) for endpoint, query in queries])
+    return [TypedReply(query, reply.error, reply.payload) for (_, query), reply in zip(queries, replies)]
 
 
 class _Channel:
@@ -197,15 +226,9 @@ class _Query:
                 return None
             self._relay_decided = True
             if not direct.opened and head and self._endpoint != head and self._endpoint.startswith("tcp:"):
-                relayed = {
-                    "endpoint": self._endpoint,
-                    "what": self._what,
-                    "arguments": self._arguments,
-                    "timeout_s": self._timeout_s,
-                    "connect_timeout_s": self._connect_timeout_s,
-                }
+                relay = q.Relay(self._endpoint, self._what, self._arguments, self._timeout_s, self._connect_timeout_s)
                 connect = partial(_Channel, self._reactor, head, False)
-                self._routes.append(_Route(connect, "relay", relayed, self._on_news))
+                self._routes.append(_Route(connect, relay.what, relay.wire_arguments(), self._on_news))
         for route in self._routes:
             if age_s >= (limit_s := self._timeout_s if route.opened else self._connect_timeout_s):
                 route.end(f"no reply within {limit_s:g} s", timed_out=not route.reply.done)

@@ -6,16 +6,18 @@ Role: shell. If no head answers, a node on this machine is still asked, so that 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
-
-import msgspec
+from typing import Any, TypeVar
 
 from ftray.admin.connection import ClusterConnection, Tables
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
+from ftray.wire.node_queries import GetPeers, GetStartTimes
+from ftray.wire.queries import NodeQuery
+
+A = TypeVar("A")
 
 HEADS_WAIT_S = 3.0
 """How long to wait for a head before settling for the local node."""
@@ -72,24 +74,24 @@ class Nodes:
     def endpoint(self, node: NodeRecord) -> str:
         return str(self._session["raylet_endpoint"]) if node.node_id == self._local_id else node.endpoint
 
-    def ask(
-        self,
-        view: ClusterView,
-        what: str,
-        arguments: dict[str, Any] | Callable[[NodeRecord], dict[str, Any]],
-        decode: Callable[[bytes], Any] = msgspec.json.decode,
-    ) -> list[tuple[NodeRecord, Any]]:
+    def ask(self, view: ClusterView, query: NodeQuery[A]) -> list[tuple[NodeRecord, A]]:
         """The answers of the view's nodes. A node without one moves to `view.unanswered`."""
+        return self.ask_each(view, lambda node: query)
+
+    def ask_each(
+        self, view: ClusterView, query_for: Callable[[NodeRecord], NodeQuery[A]]
+    ) -> list[tuple[NodeRecord, A]]:
+        """Like `ask`, with a query of its own for each node."""
         nodes = list(view.nodes)
-        queries = [(self.endpoint(x), what, arguments(x) if callable(arguments) else arguments) for x in nodes]
+        queries = [(self.endpoint(node), query_for(node)) for node in nodes]
         answers = []
-        for node, reply in zip(nodes, self._connection.query(queries, self._timeout_s)):
+        for node, reply in zip(nodes, self._connection.ask(queries, self._timeout_s)):
             error = reply.error
             if not error:
                 try:
-                    answers.append((node, decode(reply.payload)))
+                    answers.append((node, reply.answer()))
                     continue
-                except msgspec.DecodeError as wrong:
+                except ValueError as wrong:
                     error = f"its answer cannot be read: {wrong}"
             view.nodes.remove(node)
             view.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": error})
@@ -98,32 +100,34 @@ class Nodes:
     def ask_first(
         self,
         view: ClusterView,
-        what: str,
-        arguments: dict[str, Any],
+        query_for: Callable[[int], NodeQuery[A]],
+        node_limit: int,
         limit: int,
-        keys_of: Callable[[Any], Iterable[Sequence[Any]]],
-        decode: Callable[[bytes], Any] = msgspec.json.decode,
-    ) -> list[tuple[NodeRecord, Any]]:
+        keys_of: Callable[[A], Iterable[Sequence[Any]]],
+    ) -> list[tuple[NodeRecord, A]]:
         """Like `ask`, for a caller that keeps the first `limit` rows of all answers.
 
-        Each of many nodes is asked for a small share, and again for `arguments["limit"]` if it may have further rows
-        among the first. `keys_of(answer)` gives the sort keys of each list of rows that the node cuts at its limit.
+        `query_for(n)` makes the query for n rows. Each of many nodes is asked for a small share, and again for
+        `node_limit` if it may have further rows among the first. `keys_of(answer)` gives the sort keys of each list of
+        rows that the node cuts at its limit.
         """
         share = max(SHARE_MIN, 2 * limit // max(len(view.nodes), 1))
-        if len(view.nodes) < SHARING_NODES_MIN or share >= arguments["limit"] or not limit:
-            return self.ask(view, what, arguments, decode)
-        answers = self.ask(view, what, arguments | {"limit": share}, decode)
+        if len(view.nodes) < SHARING_NODES_MIN or share >= node_limit or not limit:
+            return self.ask(view, query_for(node_limit))
+        answers = self.ask(view, query_for(share))
         lists = [(node, keys) for node, answer in answers for keys in keys_of(answer)]
         first = heapq.nsmallest(limit, (key for _, keys in lists for key in keys))
         cut = {
             x.node_id: x for x, keys in lists if len(keys) >= share and (len(first) < limit or max(keys) < first[-1])
         }
-        again = self.ask(ClusterView({}, "", [*cut.values()], view.unanswered), what, arguments, decode)
+        again = self.ask(ClusterView({}, "", [*cut.values()], view.unanswered), query_for(node_limit))
         return [each for each in answers if each[0].node_id not in cut] + again
 
-    def ask_some(self, view: ClusterView, what: str, arguments: Any) -> list[tuple[NodeRecord, Any]]:
-        """Like `ask`, but raises FtrayError if no node answers."""
-        answers = self.ask(view, what, arguments)
+    def ask_some(
+        self, view: ClusterView, query_for: Callable[[NodeRecord], NodeQuery[A]]
+    ) -> list[tuple[NodeRecord, A]]:
+        """Like `ask_each`, but raises FtrayError if no node answers."""
+        answers = self.ask_each(view, query_for)
         if not answers:
             why = "; ".join(map(describe_unanswered, view.unanswered)) or "the cluster has no live node"
             raise FtrayError(f"no node answers: {why}. See logs/raylet.log in their session folders")
@@ -131,16 +135,16 @@ class Nodes:
 
     def start_times(self, view: ClusterView) -> dict[str, int]:
         """The start times of live nodes, processes and actors by id. They are optional, so the wait is short."""
-        queries: list[Any] = [(self.endpoint(node), "start_times", {}) for node in view.nodes]
-        replies = self._connection.query(queries, min(self._timeout_s, START_TIMES_TIMEOUT_S))
-        return {key: time_ms for reply in replies if not reply.error for key, time_ms in reply.json().items()}
+        queries = [(self.endpoint(node), GetStartTimes()) for node in view.nodes]
+        replies = self._connection.ask(queries, min(self._timeout_s, START_TIMES_TIMEOUT_S))
+        return {key: time_ms for reply in replies if not reply.error for key, time_ms in reply.answer().items()}
 
-    def head_view(self, view: ClusterView) -> tuple[set[bytes], dict[str, Any]]:
+    def head_view(self, view: ClusterView) -> tuple[set[bytes], Mapping[str, Any]]:
         """The ids of the heads' nodes, and the serving head's answer to `peers`, which is empty if it has none."""
         serving, heads = self._connection.heads()
         endpoint = serving if serving.startswith("tcp:") else self._session.get("raylet_endpoint", serving)
-        (reply,) = self._connection.query([(endpoint, "peers", {})], self._timeout_s)
-        peers = {} if reply.error else reply.json()
+        (reply,) = self._connection.ask([(endpoint, GetPeers())], self._timeout_s)
+        peers: Mapping[str, Any] = {} if reply.error else reply.answer()
         ids = {node.node_id for node in view.records(Table.NODES) if node.endpoint in (serving, *heads)}
         return ids | {bytes.fromhex(peers.get("node_id", ""))}, peers
 

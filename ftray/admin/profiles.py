@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from ftray.admin.actions import NotFoundError
 from ftray.admin.connection import CONNECT_TIMEOUT_S, ClusterConnection
 from ftray.admin.flame_graph import FlameGraph
 from ftray.admin.jobs import JobTable
 from ftray.admin.kinds import kind_of
-from ftray.admin.node_queries import NodeReply, query_nodes
+from ftray.admin.node_queries import TypedReply, ask_with, query_nodes
 from ftray.admin.nodes import Nodes, describe_unanswered
 from ftray.admin.rows import Row
 from ftray.admin.state import ClusterState
@@ -22,8 +23,12 @@ from ftray.admin.usage import ClusterUsage
 from ftray.admin.user_frames import is_job_guard, user_part
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, Table
+from ftray.wire.node_queries import GetStacks, TakeProfile
 from ftray.wire.profiles import DURATION_MAX_S, FINISH_S, PROCESSES_MAX, RATE_MAX_HZ
 from ftray.wire.task_reports import RUNNING, SUBMITTED_TO_WORKER
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Profile
 
 KINDS = ("job", "actor", "worker", "task")
 PID_DIGITS_MAX = 7
@@ -130,7 +135,7 @@ def stacks(connection: ClusterConnection, target: Target, node_id: str = "") -> 
         for node in view.nodes
         if (target.job_ids or node.node_id.hex() in hosts) and node.node_id.hex().startswith(node_id.lower())
     ]
-    answers = nodes.ask(view, "stack", {"ids": list(target.processes), "job_ids": target.job_ids})
+    answers = nodes.ask(view, GetStacks(ids=list(target.processes), job_ids=list(target.job_ids)))
     processes = [
         row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
         for node, answer in answers
@@ -172,9 +177,10 @@ def profile(
     rate_hz = max(RATE_MIN_HZ, min(RATE_MAX_HZ, NODE_RATE_HZ // max(map(len, by_node.values()), default=1)))
     nodes = Nodes(connection, connection.timeout_s)
     view = nodes.view()
-    arguments = {"duration_s": duration_s, "rate_hz": rate_hz, "idle": not cpu_only}
     asked = [node for node in view.nodes if node.node_id.hex() in by_node]
-    queries = [(nodes.endpoint(x), "profile", arguments | {"ids": by_node[x.node_id.hex()]}) for x in asked]
+    queries = [
+        (nodes.endpoint(x), TakeProfile(by_node[x.node_id.hex()], duration_s, rate_hz, not cpu_only)) for x in asked
+    ]
     graph = FlameGraph()
     sampled = []
     view.unanswered += unanswered
@@ -182,7 +188,7 @@ def profile(
         if reply.error:
             view.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": reply.error})
             continue
-        answer = reply.json()
+        answer = reply.answer()
         pids = {each["pid"] for each in answer["processes"]}
         results = list(zip(answer["processes"], answer["results"]))
         results += [({"worker_id": x, "pid": 0}, {"error": why}) for x, why in answer["refused"].items()]
@@ -216,10 +222,10 @@ def _choose_processes(connection: ClusterConnection, target: Target) -> tuple[di
 
 def _query(
     connection: ClusterConnection,
-    queries: Sequence[tuple[str, str, Row]],
+    queries: Sequence[tuple[str, TakeProfile]],
     timeout_s: float,
     is_abandoned: Callable[[], bool],
-) -> list[NodeReply]:
+) -> list[TypedReply[Profile]]:
     def drive(done: Callable[[], bool], wait_s: float) -> None:
         connection.wait(lambda: is_abandoned() or done(), wait_s)
         if is_abandoned():
@@ -227,7 +233,7 @@ def _query(
 
     with connection.locked() as gcs:
         reactor = gcs.reactor
-    return query_nodes(reactor, gcs, drive, queries, timeout_s, CONNECT_TIMEOUT_S)
+    return ask_with(lambda named: query_nodes(reactor, gcs, drive, named, timeout_s, CONNECT_TIMEOUT_S), queries)
 
 
 def _add_samples(

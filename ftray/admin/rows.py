@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.state import rows as gcs
 from ftray.gcs.state.lifecycle import waits_for_node
@@ -22,6 +22,9 @@ from ftray.gcs.state.tables import (
 )
 from ftray.ids import host_of
 from ftray.wire.task_reports import site_of
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Memory, Status
 
 Row = dict[str, Any]
 
@@ -103,7 +106,7 @@ def placement_group(record: GroupRecord) -> Row:
     }
 
 
-def workers(statuses: Iterable[tuple[NodeRecord, Row]], failures: Iterable[WorkerFailureRecord]) -> list[Row]:
+def workers(statuses: Iterable[tuple[NodeRecord, Status]], failures: Iterable[WorkerFailureRecord]) -> list[Row]:
     """Live drivers and workers from the nodes' statuses, then the dead ones that the GCS remembers."""
     rows: dict[str, Row] = {}
     for record, status in statuses:
@@ -134,7 +137,7 @@ def workers(statuses: Iterable[tuple[NodeRecord, Row]], failures: Iterable[Worke
     return list(rows.values())
 
 
-def references(answers: Iterable[tuple[NodeRecord, Row]]) -> list[Row]:
+def references(answers: Iterable[tuple[NodeRecord, Memory]]) -> list[Row]:
     """A row for each object in each process that references it, largest first, from the answers to `memory`."""
     rows = [
         {

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -29,7 +29,9 @@ from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.wire import node_queries as q
 from ftray.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
+from ftray.wire.queries import NodeQuery
 from ftray.wire.task_reports import (
     ACTOR_TASK,
     PENDING_ARGS_AVAIL,
@@ -41,6 +43,9 @@ from ftray.wire.task_reports import (
     TaskQuery,
     TaskRow,
 )
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Memory, Processes
 
 LIMIT = 100
 REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
@@ -56,9 +61,9 @@ _TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
 """The coarser states of `ftray list tasks`, which filters accept too."""
 _SHORT_ID = re.compile(r"[0-9a-f]{6,31}|[0-9a-f]+\.\.[0-9a-f]+")
 _JOB_ID = re.compile("[0-9a-fA-F]{8}")
-_decode_tasks = msgspec.json.Decoder(task_rows.NodeTasks).decode
 
-Answers = list[tuple[NodeRecord, Any]]
+A = TypeVar("A")
+Answers = Sequence[tuple[NodeRecord, A]]
 Rows = list[Row]
 _END_EVENTS = {
     "nodes": ("node_dead", "head_lost", "node_drained"),
@@ -129,7 +134,7 @@ class ClusterState:
         if kind == "tasks":
             job_id = filters[0].values[0] if filters else ""
             view = self._nodes.view(Table.ACTORS)
-            answers = self._nodes.ask(view, "tasks", {"job_id": job_id}, decode=_decode_tasks)
+            answers = self._nodes.ask(view, q.ListTasks(job_id=job_id))
             counts = task_rows.count([each for _, each in answers], _creations(view), job_id)
             return task_rows.summary(counts) | {"silent": _silent_owners(answers)} | view.caveats()
         answer = self._list(kind, filters, LIMIT_MAX, "")
@@ -143,42 +148,40 @@ class ClusterState:
         """`prefix` is a hint: the sources may leave out rows whose ids do not start with it."""
         if kind == "tasks":
             return self._tasks(filters, limit, prefix)
-        extra: Row = {"silent": []}
-        unlisted = 0
         if kind in ("objects", "stored_objects"):
-            view = self._nodes.view()
-            listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
-            ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
-            arguments = {"limit": listed, "prefix": prefix or next(ids, ""), "inline": kind == "objects"}
-            is_unfiltered = kind == "objects" and not filters and not prefix
-            if is_unfiltered:
-                answers = self._nodes.ask_first(view, "memory", arguments, limit, _reference_keys)
-            else:
-                answers = self._nodes.ask(view, "memory", arguments)
-            found = rows.references(answers) if kind == "objects" else _stored_objects(answers)
-            extra["silent"] = _silent(answers)
-            if is_unfiltered:
-                said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
-                unlisted = sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
-        else:
-            sources: dict[str, Callable[[], tuple[ClusterView, Rows]]] = {
-                "actors": self._actors,
-                "jobs": self._jobs,
-                "nodes": self._node_rows,
-                "placement_groups": self._placement_groups,
-                "workers": self._workers,
-                "cluster_events": self._events,
-                "runtime_envs": lambda: self._of_nodes("runtime_envs", "runtime_envs"),
-                "drivers": lambda: self._of_nodes("status", "drivers"),
-                "leases": lambda: self._of_nodes("status", "leases"),
-            }
-            view, found = sources[kind]()
-        found = [row for row in found if all(_admits(each, row) for each in filters)]
+            return self._objects(kind, filters, limit, prefix)
+        sources: dict[str, Callable[[], tuple[ClusterView, Rows]]] = {
+            "actors": self._actors,
+            "jobs": self._jobs,
+            "nodes": self._node_rows,
+            "placement_groups": self._placement_groups,
+            "workers": self._workers,
+            "cluster_events": self._events,
+            "runtime_envs": lambda: self._of_nodes(q.ListRuntimeEnvs(), lambda answer: answer["runtime_envs"]),
+            "drivers": lambda: self._of_nodes(q.GetStatus(gcs=False), lambda answer: answer["drivers"]),
+            "leases": lambda: self._of_nodes(q.GetStatus(gcs=False), lambda answer: answer["leases"]),
+        }
+        view, found = sources[kind]()
+        found = _matching(found, filters)
         if kind in _END_EVENTS:
             self._add_times(kind, view, found[:limit])
-        elif kind == "stored_objects":
+        return {"rows": found[:limit], "total": len(found), "silent": [], **view.caveats()}
+
+    def _objects(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        """Lists the references of all processes (`objects`), or the contents of all stores (`stored_objects`)."""
+        view = self._nodes.view()
+        listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
+        unlisted = 0
+        if kind == "objects" and not filters and not prefix:
+            answers = self._nodes.ask_first(view, q.GetMemory, listed, limit, _reference_keys)
+            unlisted = _unlisted_references(answers)
+        else:
+            ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
+            answers = self._nodes.ask(view, q.GetMemory(listed, prefix or next(ids, ""), inline=kind == "objects"))
+        found = _matching(rows.references(answers) if kind == "objects" else _stored_objects(answers), filters)
+        if kind == "stored_objects":
             _add_holders(found[:limit], answers)
-        return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
+        return {"rows": found[:limit], "total": len(found) + unlisted, "silent": _silent(answers), **view.caveats()}
 
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
         hosts = {row["node_id"] for row in found}
@@ -197,8 +200,9 @@ class ClusterState:
         ]
         query = TaskQuery(filters, limit, prefix)
         view = self._nodes.view(optional=(Table.ACTORS,))
-        arguments = msgspec.to_builtins(query)
-        answers = self._nodes.ask_first(view, "tasks", arguments, limit, task_rows.sort_keys, _decode_tasks)
+        answers = self._nodes.ask_first(
+            view, lambda count: q.ListTasks(query.filters, count, prefix), limit, limit, task_rows.sort_keys
+        )
         others = _creations(view)
         if view.tables:
             others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
@@ -233,16 +237,16 @@ class ClusterState:
 
     def _workers(self) -> tuple[ClusterView, Rows]:
         view = self._nodes.view(optional=(Table.WORKER_FAILURES,))
-        return view, rows.workers(self._nodes.ask(view, "status", {"gcs": False}), view.records(Table.WORKER_FAILURES))
+        return view, rows.workers(self._nodes.ask(view, q.GetStatus(gcs=False)), view.records(Table.WORKER_FAILURES))
 
     def _events(self) -> tuple[ClusterView, Rows]:
         events = list(enumerate(read_history(self._connection)))
         return ClusterView({}, "", []), [rows.cluster_event(index, event) for index, event in reversed(events)]
 
-    def _of_nodes(self, what: str, key: str) -> tuple[ClusterView, Rows]:
+    def _of_nodes(self, query: NodeQuery[A], rows_in: Callable[[A], Rows]) -> tuple[ClusterView, Rows]:
         view = self._nodes.view()
-        answers = self._nodes.ask(view, what, {"gcs": False})
-        return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer[key]]
+        answers = self._nodes.ask(view, query)
+        return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in rows_in(answer)]
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -251,8 +255,9 @@ class ClusterState:
         `waits` and `deadlocks` say why work waits."""
         view = self._nodes.view(optional=waits.TABLES)
         readers = view.nodes[:2]  # the second stands in if the first does not answer
-        answers = [each for _, each in self._nodes.ask_some(view, "status", lambda node: {"gcs": node in readers})]
-        gcs = [each.pop("gcs") for each in answers]
+        statuses = [each for _, each in self._nodes.ask_some(view, lambda node: q.GetStatus(gcs=node in readers))]
+        gcs = [each["gcs"] for each in statuses]
+        answers: Rows = [{key: value for key, value in each.items() if key != "gcs"} for each in statuses]
         cluster = {
             "resources": {key: _sum(each["resources"][key] for each in answers) for key in ("total", "available")},
             "store": _sum(each["store"] for each in answers),
@@ -275,7 +280,8 @@ class ClusterState:
     def pending(self, limit: int = LIMIT) -> Row:
         """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""
         view = self._nodes.view()
-        answers = self._nodes.ask_some(view, "pending", {"limit": check_limit(limit)})
+        query = q.GetPending(check_limit(limit))
+        answers = self._nodes.ask_some(view, lambda node: query)
         found: Rows = []
         blocked: Rows = []
         total = 0
@@ -304,11 +310,11 @@ class ClusterState:
 
     def memory(self, limit: int = LIMIT) -> Row:
         """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""
-        arguments = {"limit": max(check_limit(limit), REFERENCES_MIN)}
+        query = q.GetMemory(max(check_limit(limit), REFERENCES_MIN))
         view = self._nodes.view()
 
         def poll() -> Row:
-            answers = [each for _, each in self._nodes.ask_some(view, "memory", arguments)]
+            answers = [each for _, each in self._nodes.ask_some(view, lambda node: query)]
             return memory_report.build(*answers, complete=not view.unanswered)
 
         report = poll()
@@ -324,7 +330,7 @@ class ClusterState:
         view.nodes[:] = [node for node in view.nodes if node.node_id.hex().startswith(node_id.lower())]
         if not view.nodes:
             raise FtrayError(f"no live node has an id that starts with {node_id!r:.100}: see `ftray list nodes`")
-        answers = self._nodes.ask(view, "stack", {} if pid is None else {"pid": pid})
+        answers = self._nodes.ask(view, q.GetStacks(pid))
         view.unanswered[:] = [row for row in view.unanswered if "has the process id" not in row["error"]]
         if not answers and not view.unanswered:
             raise FtrayError(f"no driver or worker of this cluster has the process id {pid}")
@@ -338,8 +344,12 @@ class ClusterState:
     def timeline(self) -> Row:
         """`nodes`: each node's recent events, for `api.timeline.trace_of`."""
         view = self._nodes.view()
-        answers = self._nodes.ask_some(view, "timeline", {"limit": TIMELINE_EVENTS_MAX})
+        answers = self._nodes.ask_some(view, lambda node: q.GetTimeline(TIMELINE_EVENTS_MAX))
         return {"nodes": [each for _, each in answers], **view.caveats()}
+
+
+def _matching(found: Rows, filters: Sequence[Filter]) -> Rows:
+    return [row for row in found if all(_admits(each, row) for each in filters)]
 
 
 def _admits(condition: Filter, row: Row) -> bool:
@@ -355,15 +365,20 @@ def _creations(view: ClusterView) -> list[TaskRow]:
     return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
 
 
-def _reference_keys(answer: Row) -> list[list[int]]:
+def _unlisted_references(answers: Answers[Memory]) -> int:
+    said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
+    return sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
+
+
+def _reference_keys(answer: Memory) -> list[list[int]]:
     return [[-row["size_bytes"] for row in x["answer"]["rows"]] for x in answer["processes"] if x["answer"]]
 
 
-def _stored_objects(answers: Answers) -> Rows:
+def _stored_objects(answers: Answers[Memory]) -> Rows:
     return [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer["objects"]]
 
 
-def _add_holders(stored: Rows, answers: Answers) -> None:
+def _add_holders(stored: Rows, answers: Answers[Memory]) -> None:
     if not stored:
         return
     ids = {row["object_id"] for row in stored}
@@ -381,11 +396,11 @@ def _add_holders(stored: Rows, answers: Answers) -> None:
         row["holders"] = holders.get(row["object_id"], [])
 
 
-def _silent(answers: Answers) -> list[str]:
+def _silent(answers: Answers[Processes]) -> list[str]:
     return [f"{x['kind']} {x['pid']}: {x['error']}" for _, each in answers for x in each["processes"] if x["error"]]
 
 
-def _silent_owners(answers: Answers) -> list[str]:
+def _silent_owners(answers: Answers[q.NodeTasks]) -> list[str]:
     return [f"{x.kind} {x.pid}: {x.error}" for _, each in answers for x in each.processes if x.error]
 
 

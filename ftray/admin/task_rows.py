@@ -10,9 +10,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-import msgspec
-
 from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind
+from ftray.wire.node_queries import NodeTasks
 from ftray.wire.task_reports import (
     ACTOR_CREATION_TASK,
     ACTOR_TASK,
@@ -24,9 +23,7 @@ from ftray.wire.task_reports import (
     RAISED,
     RUNNING,
     SUBMITTED_TO_WORKER,
-    CountRows,
     Counts,
-    ProcessTasks,
     TaskQuery,
     TaskRow,
     error_type_of,
@@ -35,24 +32,6 @@ from ftray.wire.task_reports import (
 
 _RANKS = {RUNNING: 0, SUBMITTED_TO_WORKER: 1, FINISHED: 3, FAILED: 3}
 _PENDING_RANK = 2
-
-
-class Process(msgspec.Struct):
-    pid: int
-    kind: str
-    worker_id: str
-    job_id: str
-    error: str
-    answer: ProcessTasks | None
-
-
-class NodeTasks(msgspec.Struct):
-    """A raylet's answer. `rows` and `total` are ended tasks; `counts` are those of owners that gave no answer."""
-
-    processes: list[Process]
-    rows: list[TaskRow]
-    total: int
-    counts: CountRows
 
 
 def _sent(nodes: Sequence[NodeTasks]) -> Iterable[TaskRow]:

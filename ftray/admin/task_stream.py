@@ -15,19 +15,18 @@ from ftray.admin.connection import ClusterConnection
 from ftray.admin.nodes import Nodes
 from ftray.gcs.state.rows import describe_cause
 from ftray.gcs.state.tables import ActorRecord, NodeRecord, Table, WorkerFailureRecord
-from ftray.wire.task_reports import WORKER_LOST, AttemptRow
+from ftray.wire.node_queries import GetTaskStream, ListAttempts
+from ftray.wire.task_reports import WORKER_LOST
 from ftray.wire.task_stream import COLUMNS, KINDS, LOST, REPEATED, NodeStream, Stream, merged
 
 TIMEOUT_S = 3.0
-_decode_stream = msgspec.json.Decoder(NodeStream).decode
-_decode_attempts = msgspec.json.Decoder(list[AttemptRow]).decode
 
 
 def read_stream(connection: ClusterConnection, window_s: float, node_id: str, limit: int) -> dict[str, Any]:
     """See `lanes_of`. Raises the errors of `ClusterConnection`."""
     nodes = Nodes(connection, TIMEOUT_S)
     view = nodes.view(optional=(Table.ACTORS,))
-    answers = [each for _, each in nodes.ask(view, "task_stream", {"window_s": window_s}, _decode_stream)]
+    answers = [each for _, each in nodes.ask(view, GetTaskStream(window_s))]
     stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit)
     return {**stream, "silent": [x for each in answers for x in each.silent], "now_s": time.time(), **view.caveats()}
 
@@ -69,7 +68,7 @@ def read_attempts(connection: ClusterConnection, task_id: str, owner_node_id: st
     nodes = Nodes(connection, TIMEOUT_S)
     view = nodes.view(optional=(Table.WORKER_FAILURES,))
     view.nodes[:] = [each for each in view.nodes if each.node_id.hex().startswith(owner_node_id)]
-    rows = [row for _, each in nodes.ask(view, "task_attempts", {"task_id": task_id}, _decode_attempts) for row in each]
+    rows = [row for _, each in nodes.ask(view, ListAttempts(task_id)) for row in each]
     failures: dict[str, WorkerFailureRecord] = {x.worker_id.hex(): x for x in view.records(Table.WORKER_FAILURES)}
     records: dict[str, NodeRecord] = {x.node_id.hex(): x for x in view.records(Table.NODES)}
     for row in rows:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import re
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.nodes import ClusterView, Nodes
@@ -17,9 +17,13 @@ from ftray.admin.rows import Row
 from ftray.admin.state import ClusterState
 from ftray.gcs.state.tables import NodeRecord
 from ftray.wire.filters import LIMIT_MAX, check_limit
+from ftray.wire.node_queries import GetProcessUsage, UsageSort
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
 
-SORTS = {"memory": "private_memory_bytes", "cpu": "cpu_percent"}
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import ProcessUsage
+
+SORTS: dict[str, UsageSort] = {"memory": "private_memory_bytes", "cpu": "cpu_percent"}
 KINDS = ("driver", "worker", "actor")
 PROCESS_KEYS = ("cpu_percent", "cpu_time_s", "private_memory_bytes")
 FUNCTION_KEYS = ("cpu_time_s", "peak_memory_growth_bytes")
@@ -42,8 +46,10 @@ class ClusterUsage:
         if kind not in ("", *KINDS):
             raise ValueError(f"there is no kind of process {kind!r:.100}: use one of {', '.join(KINDS)}")
         view = self._nodes.view()
-        arguments = {"limit": check_limit(limit), "sort": SORTS[sort], "kind": kind, "functions": functions}
-        answers = self._ask(view, arguments | {"job_ids": _checked_ids(job_ids)})
+        query = GetProcessUsage(
+            limit=check_limit(limit), job_ids=_checked_ids(job_ids), kind=kind, sort=SORTS[sort], functions=functions
+        )
+        answers = self._nodes.ask(view, query)
         by_function = [{"name": name, **used} for name, used in _functions(answers).items()]
         function_key = FUNCTION_KEYS[sort == "memory"]
         return {
@@ -63,7 +69,8 @@ class ClusterUsage:
             if job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
                 job_id = (self._state.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
             view = self._view_without(answer["unanswered"])
-            found = _functions(self._ask(view, {"functions": True, "job_ids": _checked_ids([job_id or ""])}))
+            query = GetProcessUsage(job_ids=_checked_ids([job_id or ""]), functions=True)
+            found = _functions(self._nodes.ask(view, query))
         for name, entry in answer["summary"].items():
             entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
         return answer | {"actor_usage": {name[:-2]: used for name, used in found.items() if name.endswith(".*")}}
@@ -72,23 +79,14 @@ class ClusterUsage:
         """Adds usage to the `rows` of tasks, actors or workers. A figure is None if it is not known."""
         if kind not in ("tasks", "actors", "workers"):
             return answer
-        asked: dict[str, Row] = {}
         for row in answer["rows"]:
             row |= dict.fromkeys((*PROCESS_KEYS, *FUNCTION_KEYS) if kind == "tasks" else PROCESS_KEYS)
-            if row["node_id"] and row["worker_id"] and row["state"] != "DEAD":
-                arguments = asked.setdefault(row["node_id"], {"ids": [], "task_ids": [], "limit": LIMIT_MAX})
-                if kind != "tasks" or row["state"] == RUNNING:
-                    arguments["ids"].append(row["worker_id"])
-                elif row["state"] in (FINISHED, FAILED):  # Its worker may not have reported it yet.
-                    arguments["task_ids"].append(row["task_id"])
-                    arguments.setdefault("reporters", {})[row["worker_id"]] = None
+        asked = _queries_for(kind, answer["rows"])
         if not asked:
             return answer
         view = self._view_without(answer["unanswered"])
         view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in asked]
-        for arguments in asked.values():
-            arguments["reporters"] = list(arguments.get("reporters", ()))
-        answers = self._ask(view, lambda node: asked[node.node_id.hex()])
+        answers = self._nodes.ask_each(view, lambda node: asked[node.node_id.hex()])
         processes = {row["worker_id"]: row for row in _processes(answers)}
         ended = {(node.node_id.hex(), key): used for node, each in answers for key, used in each["tasks"].items()}
         for row in answer["rows"]:
@@ -108,8 +106,23 @@ class ClusterUsage:
         view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
         return view
 
-    def _ask(self, view: ClusterView, arguments: Any) -> list[tuple[NodeRecord, Row]]:
-        return self._nodes.ask(view, "process_usage", arguments)
+
+def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
+    """By node id, the query for the usage of those rows that have a live process there."""
+    by_node: dict[str, list[Row]] = {}
+    for row in rows:
+        if row["node_id"] and row["worker_id"] and row["state"] != "DEAD":
+            by_node.setdefault(row["node_id"], []).append(row)
+    queries = {}
+    for node_id, listed in by_node.items():
+        ended = [row for row in listed if kind == "tasks" and row["state"] in (FINISHED, FAILED)]
+        queries[node_id] = GetProcessUsage(
+            ids=[row["worker_id"] for row in listed if kind != "tasks" or row["state"] == RUNNING],
+            task_ids=[row["task_id"] for row in ended],
+            reporters=list(dict.fromkeys(row["worker_id"] for row in ended)),  # They may not have reported yet.
+            limit=LIMIT_MAX,
+        )
+    return queries
 
 
 def _checked_ids(job_ids: Sequence[str]) -> list[str]:
@@ -126,7 +139,7 @@ def _of_running_task(task: Row, process: Row) -> Row:
     return _function_row(*process["task"].values()) if is_alone and process["task"] else dict.fromkeys(FUNCTION_KEYS)
 
 
-def _processes(answers: Sequence[tuple[NodeRecord, Row]]) -> list[Row]:
+def _processes(answers: Sequence[tuple[NodeRecord, ProcessUsage]]) -> list[Row]:
     rows = []
     for node, answer in answers:
         node_id = node.node_id.hex()
@@ -141,7 +154,7 @@ def _function_row(cpu_s: float, growth_bytes: int) -> Row:
     return dict(zip(FUNCTION_KEYS, (round(cpu_s, 3), growth_bytes)))
 
 
-def _functions(answers: Sequence[tuple[NodeRecord, Row]]) -> dict[str, Row]:
+def _functions(answers: Sequence[tuple[NodeRecord, ProcessUsage]]) -> dict[str, Row]:
     totals: dict[str, tuple[float, int]] = {}
     for _, answer in answers:
         for name, (cpu_s, growth_bytes) in answer["functions"].items():

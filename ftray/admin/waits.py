@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
-import msgspec
-
 from ftray import system
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.nodes import ClusterView, Nodes
 from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, GroupState, Table
-from ftray.waits.facts import FACTS_QUERY, FactsWanted, NodeFacts, Process, ProcessFacts, Work
+from ftray.waits.facts import FactsWanted, NodeFacts, Process, ProcessFacts, Work
 from ftray.waits.graph import ActorStarts, Event, GroupIsPlaced
 from ftray.waits.survey import Survey
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, SUBMITTED_TO_WORKER
@@ -28,7 +26,6 @@ SURVEY_MAX_S = 3.0
 EVENTS_MAX = 20_000
 SUBJECTS_MAX = 100
 _SETTLED = ("FINISHED", "FAILED", "ALIVE", "DEAD", "PARKED", "CREATED", "REMOVED")
-_decode = msgspec.json.Decoder(NodeFacts).decode
 
 
 def unsettled(kind: str, rows: Iterable[Row]) -> list[Row]:
@@ -114,7 +111,7 @@ class WaitReport:
 
     def _ask(self, wanted: Mapping[bytes, FactsWanted]) -> dict[bytes, NodeFacts]:
         view = ClusterView({}, "", [self._answering.pop(node_id) for node_id in wanted if node_id in self._answering])
-        answers = self._nodes.ask(view, FACTS_QUERY, lambda node: msgspec.to_builtins(wanted[node.node_id]), _decode)
+        answers = self._nodes.ask_each(view, lambda node: wanted[node.node_id])
         self._answering.update((node.node_id, node) for node, _ in answers)
         return {node.node_id: facts for node, facts in answers}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
@@ -35,6 +35,7 @@ from ftray.runtime_env import RuntimeEnv, decode, encode, without_hooks
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.process_endpoints import parse_process_endpoint
+from ftray.wire.queries import NodeQuery, decode_json
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.execution.gpus import accelerator_ids
@@ -149,7 +150,9 @@ class RuntimeContext:
             return dict(own)
         worker_id = core.runtime.worker_id.hex()
         actor_id = core.worker_state.actor_id.hex()
-        for lease in ask_raylet("node")["leases"]:
+        from ftray.wire.node_queries import GetNode  # Few programs ask their node.
+
+        for lease in ask_node(GetNode())["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
                 held = lease["resources"].items()
                 places = group_resource(BUNDLE, b"")
@@ -166,12 +169,18 @@ class RuntimeContext:
 
     def get_node_labels(self) -> dict[str, str]:
         """The labels of this node. Raises FtrayError if the node does not respond."""
-        labels: dict[str, str] = ask_raylet("node")["node"]["labels"]
+        from ftray.wire.node_queries import GetNode
+
+        labels: dict[str, str] = ask_node(GetNode())["node"]["labels"]
         return labels
 
     def get_drain_notice(self) -> DrainNotice | None:
         """None unless this node is being drained. Each call asks the node, which takes about a millisecond."""
-        reply = ask_raylet("drain_deadline") if self._core.runtime.raylet_endpoint else {}
+        from ftray.wire.node_queries import GetDrainDeadline
+
+        if not self._core.runtime.raylet_endpoint:
+            return None
+        reply = ask_node(GetDrainDeadline())
         if not reply.get("reason"):
             return None
         return DrainNotice(reply["reason"], math.inf if reply["left_ms"] is None else max(0.0, reply["left_ms"] / 1000))
@@ -255,6 +264,9 @@ def get_runtime_context() -> RuntimeContext:
     return RuntimeContext(core_or_none() or get_core())  # It describes this process: no use of the cluster.
 
 
+A = TypeVar("A")
+
+
 class _ToolLink:
     def __init__(self, answer: Answer) -> None:
         self.answer = answer
@@ -268,11 +280,20 @@ class _ToolLink:
         self.answer.fail(FtrayError(f"the raylet did not answer: {reason}"))
 
 
+def ask_node(query: NodeQuery[A]) -> A:
+    """Sends a query to the local raylet and returns its answer. Raises FtrayError."""
+    return query.decode_answer(_exchange(query.what, query.wire_arguments()))
+
+
 def ask_raylet(what: str, /, **arguments: Any) -> Any:
-    """Sends a CLI query to the local raylet and returns the decoded reply. Raises FtrayError."""
+    """Like `ask_node`, for a query that is given by its name on the wire, and whose answer is JSON."""
+    return decode_json(_exchange(what, arguments))
+
+
+def _exchange(what: str, arguments: dict[str, Any]) -> bytes:
     core = running_core()
     if not core.runtime.raylet_endpoint:  # local mode
-        return core.ask_node(what, arguments)
+        return json.dumps(core.ask_node(what, arguments)).encode()
     answer = Answer()
     with core.runtime.lock:
         link = core.runtime.reactor.connect(core.runtime.raylet_endpoint, ROLE_TOOL, _ToolLink(answer))
@@ -285,7 +306,7 @@ def ask_raylet(what: str, /, **arguments: Any) -> Any:
         raise FtrayError("the raylet did not answer within 10 s")
     if answer.message.error:
         raise FtrayError(answer.message.error)
-    return json.loads(answer.payload)
+    return bytes(answer.payload)
 
 
 def nodes() -> list[dict[str, Any]]:
@@ -311,9 +332,11 @@ def available_resources() -> dict[str, float]:
 
 def free_resources(*, addresses: bool) -> dict[str, float]:
     """`available_resources`, with or without the `node:<ip>` resources."""
+    from ftray.wire.node_queries import GetResources
+
     core = running_core()
     _flush_releases(core)
-    answer = ask_raylet("resources", asker=core.runtime.worker_id.hex())
+    answer = ask_node(GetResources(asker=core.runtime.worker_id.hex()))
     free = answer["available"] | (answer.get("available_addresses", {}) if addresses else {})
     return {name: max(0.0, amount) for name, amount in free.items()}
 

@@ -14,6 +14,7 @@ from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, Finite, on_cluster
 from ftray.cli.output import Failure, tell
 from ftray.exceptions import FtrayError
+from ftray.wire.node_queries import StartDrain, WatchDrain
 from ftray.wire.text import visible
 from ftray.wire.tool_client import ToolClient, ToolError
 
@@ -82,7 +83,7 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
         with ToolClient(
             row["endpoint"], cluster.token, cluster_id, timeout_s=ASK_TIMEOUT_S, tls_dir=tls_dir_of(cluster.session)
         ) as client:
-            state = client.query("drain", deadline_s=deadline, reason=reason)
+            state = client.ask(StartDrain(deadline, reason))
             tell(f"{who} is being drained" + (" already; the deadline was reset" if state["again"] else ""))
             left: dict[str, int] = {}
             staying: set[str] = set()
@@ -93,7 +94,7 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
                 if state["left"] != left:
                     left = state["left"]
                     tell(f"  left: {_counts(left)}")
-                state = client.query("drain_watch")
+                state = client.ask(WatchDrain())
             if not no_wait:
                 client.until_closed()
     except ToolError as error:

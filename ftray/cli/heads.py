@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -26,9 +26,13 @@ from ftray.cli.output import NOT_FOUND, Failure, warn
 from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, TlsError
 from ftray.gcs.state.tables import Code
 from ftray.ids import short_object
+from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
 from ftray.wire.messages import NO_CANDIDATE
+from ftray.wire.queries import NodeQuery
 from ftray.wire.tls_setting import tls_dir_of
 from ftray.wire.tool_client import ToolClient, ToolError
+
+A = TypeVar("A")
 
 ASK_TIMEOUT_S = 3.0
 CHANGE_TIMEOUT_S = 20.0
@@ -281,13 +285,15 @@ class _Heads:
         self._routes: dict[str, str] = {}
         """For each head's advertised endpoint, the address through which it last answered."""
 
-    def ask(self, head: str, what: str, **arguments: Any) -> Any:
+    def ask(self, head: str, query: NodeQuery[A]) -> A:
         """Queries the status at an address, or requests a change from a specific head, with a longer timeout."""
-        route, wait_s = (head, ASK_TIMEOUT_S) if what == "heads" else (self._routes.get(head, head), CHANGE_TIMEOUT_S)
+        is_change = not isinstance(query, GetHeadStatus)
+        route = self._routes.get(head, head) if is_change else head
+        wait_s = CHANGE_TIMEOUT_S if is_change else ASK_TIMEOUT_S
         for _ in range(ALIAS_TRIES):
             with ToolClient(route, self.token, timeout_s=wait_s, tls_dir=self.tls_dir) as client:
-                if route == head or client.query("heads")["endpoint"] == head:
-                    return client.query(what, **arguments)
+                if route == head or client.ask(GetHeadStatus())["endpoint"] == head:
+                    return client.ask(query)
         raise ConnectionError(f"{_short(route)} no longer leads to {_short(head)}")
 
     def statuses(self) -> dict[str, dict[str, Any]]:
@@ -328,7 +334,7 @@ class _Heads:
 
     def _status(self, endpoint: str) -> dict[str, Any] | None:
         try:
-            status: dict[str, Any] = self.ask(endpoint, "heads")
+            status = self.ask(endpoint, GetHeadStatus())
         except TlsError as error:
             raise Failure(str(error)) from None
         except AuthenticationError:
@@ -359,7 +365,7 @@ class _Heads:
             "start the heads that do not answer; acknowledged writes are on their disks",
         )
 
-    def request_change(self, what: str, has_begun: Callable[[list[dict[str, Any]]], bool], **arguments: Any) -> None:
+    def request_change(self, query: AddHead | RemoveHead, has_begun: Callable[[list[dict[str, Any]]], bool]) -> None:
         """Has the leader commit a change's first step, and retries if leadership moves. Raises Failure.
 
         A try whose answer was lost may have taken effect, and the next is then refused. `has_begun` tells that from
@@ -372,7 +378,7 @@ class _Heads:
             before, refused_at = refused_at, {}  # After an election, a new head needs time to find the leader again.
             try:
                 leader = self.leader()
-                self.ask(leader, what, **arguments)
+                self.ask(leader, query)
                 return
             except ToolError as error:
                 text = str(error)
@@ -383,7 +389,7 @@ class _Heads:
                         return
                     text = UNCOMMITTED
                     wait = True
-                elif code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
+                elif code == NO_CANDIDATE and self._status(query.endpoint) is not None:
                     refused_at[leader] = before.get(leader, time.monotonic())
                     wait = time.monotonic() < refused_at[leader] + CANDIDATE_TIMEOUT_S
             except (OSError, FtrayError) as error:
@@ -419,7 +425,7 @@ def _add(heads: _Heads, endpoint: str, replaces: str) -> dict[str, Any]:
         members = members_of(statuses)
         return any(each["voter"] for each in added(members)) and (not replaces or len(members) <= len(before))
 
-    heads.request_change("add", lambda members: bool(added(members)), endpoint=endpoint, replaces=replaces)
+    heads.request_change(AddHead(endpoint, replaces), lambda members: bool(added(members)))
     heads.until(done, f"{_short(endpoint)} has not caught up")
     return _report(heads)
 
@@ -435,7 +441,7 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
     def is_removed(members: list[dict[str, Any]]) -> bool:
         return all(each["replica"] != replica for each in members)
 
-    heads.request_change("remove", is_removed, endpoint=replica)
+    heads.request_change(RemoveHead(replica), is_removed)
     heads.until(lambda statuses: is_removed(members_of(statuses)), f"{_short(name)} was not removed")
     return _report(heads)
 
@@ -444,7 +450,7 @@ def _transfer(heads: _Heads, name: str) -> dict[str, Any]:
     name = heads.advertised(name)
     former = heads.leader()
     try:
-        answer = heads.ask(former, "transfer", to=name)
+        answer = heads.ask(former, TransferLeadership(name))
     except ToolError as error:
         raise Failure(str(error), "see `ftray heads list`") from None
     except (OSError, ProtocolError) as error:

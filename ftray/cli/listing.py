@@ -18,6 +18,7 @@ from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import warn
 from ftray.cli.tables import Rows, amount, console, date_time, show_caveats, size
 from ftray.wire.filters import LIMIT_MAX
+from ftray.wire.node_queries import GetNode
 from ftray.wire.text import visible
 
 if TYPE_CHECKING:
@@ -158,8 +159,8 @@ def command(
 def _add_stages(connection: ClusterConnection, actors: list[dict[str, Any]]) -> None:
     """Adds what this machine's node knows about its own actors."""
     if (session := connection.address.session) is not None:
-        (reply,) = connection.query([(session["raylet_endpoint"], "node", {})], connection.timeout_s)
-        hosted = {} if reply.error else {row["actor_id"]: row for row in reply.json()["actors"]}
+        (reply,) = connection.ask([(session["raylet_endpoint"], GetNode())], connection.timeout_s)
+        hosted = {} if reply.error else {row["actor_id"]: row for row in reply.answer()["actors"]}
         for row in actors:
             row.update(hosted.get(row["actor_id"], {}))
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from ftray.cli.output import NOT_FOUND, Failure, warn
 from ftray.exceptions import FtrayError
+from ftray.wire.node_queries import Replicate
 from ftray.wire.tool_client import ToolClient, ToolError
 
 TIMEOUT_S = 60.0
@@ -22,7 +23,7 @@ def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
         try:
             ToolClient(endpoint, token, timeout_s=PROBE_TIMEOUT_S, tls_dir=tls_dir).close()
             with ToolClient(endpoint, token, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as client:
-                answer = client.query("replicate")
+                answer = client.ask(Replicate())
         except ToolError as error:
             remedy = "if it runs an earlier release, upgrade it first; then try again"
             raise Failure(f"the head at {where} cannot take another head: {error}", remedy) from None

@@ -16,6 +16,7 @@ from ftray import system
 from ftray.api import context
 from ftray.exceptions import FtrayError
 from ftray.ids import HEAD_RESOURCE
+from ftray.wire.node_queries import GetStoreSizes
 from ftray.wire.placement import is_driver_node
 
 STORE = "object_store_memory"
@@ -75,7 +76,7 @@ def _learn_capacities(node_ids: list[str]) -> None:
 def _stores(ask: Sequence[str]) -> dict[str, list[int]]:
     """The capacity and free bytes of each store, as last reported once the nodes in `ask` have been asked."""
     try:
-        stores: dict[str, list[int]] = context.ask_raylet("stores", ask=list(ask))["stores"]
+        stores = context.ask_node(GetStoreSizes(list(ask)))["stores"]
     except FtrayError:  # local mode
         return {}
     return stores

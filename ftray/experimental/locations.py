@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from typing import Any, TypedDict
 
 from ftray import system
-from ftray.api.context import ask_raylet, nodes
+from ftray.api.context import ask_node, nodes
 from ftray.api.entry import running_core
 from ftray.api.objects import check_refs
 from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.serialization.pointers import is_pointer, slice_in
+from ftray.wire.node_queries import GetObjectCopies, Relay
 from ftray.wire.peer_messages import Barrier
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
@@ -169,16 +170,10 @@ def _copies(node_id: str, endpoint: str, object_ids: list[bytes], deadline_s: fl
     """A node's reply. None if it gives none, or is of a release without this query."""
     limit_s = min(NODE_TIMEOUT_S, _left_s(deadline_s, f"node {node_id[:12]}"))
     try:
+        query = GetObjectCopies(object_ids)
         if node_id == running_core().runtime.node_id.hex():
-            return ask_raylet("object_copies", object_ids=object_ids)["copies"]
-        return ask_raylet(
-            "relay",
-            endpoint=endpoint,
-            what="object_copies",
-            arguments={"object_ids": object_ids},
-            timeout_s=limit_s,
-            connect_timeout_s=limit_s,
-        )["copies"]
+            return ask_node(query)["copies"]
+        return ask_node(Relay.of(endpoint, query, limit_s, limit_s))["copies"]
     except FtrayError:
         _left_s(deadline_s, f"node {node_id[:12]}")
         return None

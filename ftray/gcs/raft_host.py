@@ -11,7 +11,6 @@ Rules
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import random
@@ -33,6 +32,7 @@ from ftray.gcs.server import GcsServer
 from ftray.gcs.state.tables import Code, Result
 from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
 from ftray.wire.head_messages import RaftPacket
+from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership, Transferred
 from ftray.wire.internal_errors import FailsAlone
 from ftray.wire.messages import NO_CANDIDATE, Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
@@ -281,7 +281,7 @@ class RaftHost(FailsAlone):
             self._unreached[endpoint] = str(error)
 
 
-HEAD_QUERIES = ("heads", "transfer", "add", "remove")
+HEAD_QUERIES = tuple(kind.what for kind in (GetHeadStatus, TransferLeadership, AddHead, RemoveHead))
 """A link's first other query hands it to the head's raylet."""
 
 
@@ -309,48 +309,55 @@ class HeadAdmin(FailsAlone):
         """CLI links have no state."""
 
     def _answer(self, link: Link, query: ToolQuery) -> None:
-        host = self._host
-        replica = host.replica
-        if query.what == "heads":
-            guests = [{"replica": replica_id.hex(), "endpoint": endpoint} for replica_id, endpoint in replica.guests]
-            status = {
-                **replica.status(),
-                "heads": list(host.endpoints()),
-                "guests": guests,
-                "pid": system.getpid(),
-                "why_no_leader": "",
-            }
-            if not replica.leader_hint and not replica.is_leader:
-                status["why_no_leader"] = host.why_no_leader()
-            link.send(ToolReply(query.request), json.dumps(status).encode())
-        elif query.what == "transfer":
-            to = _text(query, "to", "")
-            began_ms = host.reactor.now_ms()
-            replica.transfer_leadership(
-                self._member(to) if to else b"",
-                lambda result: self._on_transfer_ended(link, query.request, result, began_ms),
+        match query.what:
+            case GetHeadStatus.what:
+                link.send(ToolReply(query.request), GetHeadStatus.encode_answer(self._status()))
+            case TransferLeadership.what:
+                self._transfer(link, query.request, TransferLeadership.parse(query.arguments))
+            case AddHead.what:
+                self._add(link, query.request, AddHead.parse(query.arguments))
+            case RemoveHead.what:
+                self._remove(link, query.request, RemoveHead.parse(query.arguments))
+            case _:
+                raise ValueError(f"{query.what!r} is not a head query: use heads, add, remove or transfer")
+
+    def _status(self) -> dict[str, Any]:
+        replica = self._host.replica
+        has_leader = replica.leader_hint or replica.is_leader
+        return {
+            **replica.status(),
+            "heads": list(self._host.endpoints()),
+            "guests": [{"replica": replica_id.hex(), "endpoint": endpoint} for replica_id, endpoint in replica.guests],
+            "pid": system.getpid(),
+            "why_no_leader": "" if has_leader else self._host.why_no_leader(),
+        }
+
+    def _transfer(self, link: Link, request: int, query: TransferLeadership) -> None:
+        began_ms = self._host.reactor.now_ms()
+        self._host.replica.transfer_leadership(
+            self._member(query.to) if query.to else b"",
+            lambda result: self._on_transfer_ended(link, request, result, began_ms),
+        )
+        self._host.server.wake()
+
+    def _add(self, link: Link, request: int, query: AddHead) -> None:
+        replica = self._host.replica
+        guests = [replica_id for replica_id, endpoint in replica.guests if endpoint == query.endpoint]
+        if not guests:
+            error = (
+                f"no head at {query.endpoint} waits to be added: start it there first, with `ftray start --head "
+                "--address` and the heads of this cluster"
             )
-            host.server.wake()
-        elif query.what == "add":
-            endpoint = _text(query, "endpoint")
-            replaced = _text(query, "replaces", "")
-            guest = [each for each in replica.guests if each[1] == endpoint]
-            if not guest:
-                error = (
-                    f"no head at {endpoint} waits to be added: start it there first, with `ftray start --head "
-                    "--address` and the heads of this cluster"
-                )
-                link.send(ToolReply(query.request, error, NO_CANDIDATE))
-                return
-            old = self._member(replaced) if replaced else b""
-            replica.add_head(guest[0][0], endpoint, lambda result: self._changed(link, query.request, result), old)
-            host.server.wake()
-        elif query.what == "remove":
-            old = self._member(_text(query, "endpoint"))
-            replica.remove_head(old, lambda result: self._changed(link, query.request, result))
-            host.server.wake()
-        else:
-            raise ValueError(f"{query.what!r} is not a head query: use heads, add, remove or transfer")
+            link.send(ToolReply(request, error, NO_CANDIDATE))
+            return
+        old = self._member(query.replaces) if query.replaces else b""
+        replica.add_head(guests[0], query.endpoint, lambda result: self._changed(link, request, result), old)
+        self._host.server.wake()
+
+    def _remove(self, link: Link, request: int, query: RemoveHead) -> None:
+        old = self._member(query.endpoint)
+        self._host.replica.remove_head(old, lambda result: self._changed(link, request, result))
+        self._host.server.wake()
 
     def _member(self, text: str) -> bytes:
         """Finds a member by endpoint or id prefix. Of two at one endpoint, prefers the voter."""
@@ -365,21 +372,14 @@ class HeadAdmin(FailsAlone):
 
     def _on_transfer_ended(self, link: Link, request: int, result: Result, began_ms: float) -> None:
         took_ms = round(self._host.reactor.now_ms() - began_ms, 1)
-        answer = {"leader": self._host.replica.leader_hint, "took_ms": took_ms}
+        answer: Transferred = {"leader": self._host.replica.leader_hint, "took_ms": took_ms}
         if result.code is Code.UNAVAILABLE:  # without a code, because the CLI would retry the failed transfer
             link.send(ToolReply(request, result.message))
         else:
-            self._changed(link, request, result, json.dumps(answer).encode())
+            self._changed(link, request, result, TransferLeadership.encode_answer(answer))
 
     def _changed(self, link: Link, request: int, result: Result, answer: bytes = b"{}") -> None:
         if result.ok:
             link.send(ToolReply(request), answer)
         else:
             link.send(ToolReply(request, result.message, result.code.value))
-
-
-def _text(query: ToolQuery, name: str, default: str | None = None) -> str:
-    value = query.arguments.get(name, default)
-    if not isinstance(value, str):
-        raise ValueError(f"{query.what} needs {name!r}, a string")
-    return value

@@ -8,7 +8,6 @@ Rejected: output in the GCS (it would fill the Raft log); copying only at the en
 
 from __future__ import annotations
 
-import base64
 import time
 from collections.abc import Callable, Iterable, Sequence
 
@@ -16,6 +15,7 @@ from ftray.admin.connection import ClusterConnection
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.scheduling.copy_placement import Domains
 from ftray.wire.domains import domain_of
+from ftray.wire.node_queries import WriteJobLog
 from ftray.wire.placement import is_driver_node
 
 COPIES = 2
@@ -65,13 +65,13 @@ class OutputWriter:
                 time.sleep(BATCH_S)
 
     def write(self, data: bytes) -> None:
-        arguments = {"name": self._name, "offset": self.size_bytes, "data": base64.b64encode(data).decode()}
+        query = WriteJobLog(self._name, self.size_bytes, data)
         copies = list(self.copies)
-        queries = [(node.endpoint, "job_log_write", arguments) for node in copies]
-        for node, reply in zip(copies, self._connection.query(queries, COPY_TIMEOUT_S)):
+        queries = [(node.endpoint, query) for node in copies]
+        for node, reply in zip(copies, self._connection.ask(queries, COPY_TIMEOUT_S)):
             if reply.error:
                 self.copies.remove(node)
                 self._on_copy_lost(node)
-        self._connection.query([(self._own_endpoint, "job_log_write", arguments)], OWN_TIMEOUT_S)
+        self._connection.ask([(self._own_endpoint, query)], OWN_TIMEOUT_S)
         self.size_bytes += len(data)
         self.tail = (self.tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]

@@ -39,6 +39,7 @@ from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
 from ftray.jobs.output import COPIES, OutputWriter, choose_copies
 from ftray.jobs.requests import resources_of
 from ftray.runtime_env import decode
+from ftray.wire.node_queries import ReadJobLog
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -266,8 +267,8 @@ class _Supervision:
     def _exit_if_node_failed(self, log_name: str, killed: bool) -> None:
         if killed:
             time.sleep(KILLED_WAIT_S)
-        query = (self._runtime.raylet_endpoint, "job_log_read", {"name": log_name, "offset": -1})
-        if self._connection.query([query], NODE_CHECK_S)[0].error:
+        query = (self._runtime.raylet_endpoint, ReadJobLog(log_name, -1))
+        if self._connection.ask([query], NODE_CHECK_S)[0].error:
             _abandon()
 
     def _exit_if_replaced(self) -> None:

@@ -52,6 +52,7 @@ from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
 from ftray.wire.internal_errors import log_error
+from ftray.wire.node_queries import GetAutoscalerStatus, Replicate
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.resolver import NAMES
@@ -231,8 +232,8 @@ class Node:
         )
         if hosting is not None:
             self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
-            raylet.query_server.register("autoscaler", self.autoscaler.on_query)
-            raylet.query_server.register("replicate", partial(self._replicate, hosting, events.announce_again))
+            raylet.query_server.register(GetAutoscalerStatus, self.autoscaler.on_query)
+            raylet.query_server.register(Replicate, partial(self._replicate, hosting, events.announce_again))
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
 
@@ -249,7 +250,7 @@ class Node:
         self._storage.keep(hosting.directory)  # the journal of an idle cluster is old, and needed
         return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
 
-    def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query) -> None:
+    def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query[Replicate]) -> None:
         """A new head is about to join. Raises ValueError."""
         had_directory = hosting.directory is not None
         if is_sole_head(hosting) and (self.exit.reason or not self.membership.registered):

@@ -40,7 +40,6 @@ from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.admin.wait_facts import LocalFacts
 from ftray.raylet.admin.wait_surveys import WaitSurveys
-from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Client, Clients
@@ -51,6 +50,7 @@ from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
+from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.garbage import GarbageRequests
@@ -95,9 +95,10 @@ from ftray.scheduling.leases import LeaseScheduler
 from ftray.store.arena import Arena
 from ftray.succession.logic.node import REPLIES, REQUESTS
 from ftray.succession.node.service import Succession, View
-from ftray.waits.facts import FACTS_QUERY, FactsWanted
+from ftray.waits.facts import FactsWanted
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n
+from ftray.wire import node_queries as q
 from ftray.wire import owner_messages as o
 from ftray.wire.fence_messages import FenceLease, LeaseSettled
 from ftray.wire.group_messages import GroupMessage
@@ -107,7 +108,7 @@ from ftray.wire.head_messages import GcsLoads
 from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.releases import PREVIOUS, RELEASE_QUERY
+from ftray.wire.releases import PREVIOUS
 from ftray.wire.store_messages import (
     CountNodes,
     KeepCopies,
@@ -252,7 +253,7 @@ class Raylet:
             reactor, clients, store, pulls, leases, self.memory, utilization, queries, router, info
         )
         self._archive: tuple[ArchiveFeed, Archive] | None = None
-        resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
+        resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
         self.query_server = self._query_server(control)
         self._explain_waits()
@@ -445,48 +446,49 @@ class Raylet:
         logs = LogQueries(services, self.logs.directory)
         stores = StoreSizes(node_id, store, self.loads, self.peers.alive)
         self.loads.on_received.subscribe(stores.on_load)
-        return QueryServer(
-            {
-                "status": state.on_status,
-                "node": lambda query: query.reply(local.snapshot({})),
-                "resources": state.on_resources,
-                "stores": stores.on_query,
-                "logs": logs.on_list,
-                "log_read": logs.on_read,
-                "record_history": self.history.on_query,
-                "job_cost": self.costs.on_query,
-                "stop_job": self.jobs.on_stop_query,
-                "drain": self.drain.on_drain_query,
-                "drain_watch": self.drain.on_watch_query,
-                "drain_deadline": self.drain.on_deadline_query,
-                "usage": self.usage.on_query,
-                "metrics": self.metrics.on_query,
-                "utilization": self.utilization.on_query,
-                "archive_feed": lambda query: self._start_archive()[0].on_query(query),
-                "archive_files": lambda query: self._start_archive()[1].on_files(query),
-                "archive_read": lambda query: self._start_archive()[1].on_read(query),
-                "archive_samples": lambda query: self._start_archive()[1].on_samples(query),
-                "memory": processes.on_memory,
-                "object_copies": partial(on_object_copies, store.table, self.pulls),
-                "pending": processes.on_pending,
-                "tasks": self.task_queries.on_tasks,
-                "task_attempts": self.task_queries.on_attempts,
-                "task_stream": self.timeline.on_stream,
-                "cancel": processes.on_cancel,
-                "runtime_envs": lambda query: query.reply({"runtime_envs": self.environments.rows()}),
-                "peers": state.on_peers,
-                "actor_states": lambda query: query.reply({"actor_states": self.state_replica.rows()}),
-                "start_times": lambda query: query.reply(local.start_times()),
-                "relay": relay.on_query,
-                "stack": processes.on_stack,
-                RELEASE_QUERY: lambda query: query.reply({"previous": PREVIOUS}),
-                "profile": processes.on_profile,
-                "process_usage": processes.on_usage,
-                "timeline": processes.on_timeline,
-                "stop": partial(on_stop, control.stop),
-                **self.job_logs.handlers(),
-            }
-        )
+        server = QueryServer()
+        server.register(q.GetStatus, state.on_status)
+        server.register(q.GetNode, lambda query: query.reply(local.snapshot({})))
+        server.register(q.GetResources, state.on_resources)
+        server.register(q.GetStoreSizes, stores.on_query)
+        server.register(q.ListLogs, logs.on_list)
+        server.register(q.ReadLog, logs.on_read)
+        server.register(q.AddToHistory, self.history.on_query)
+        server.register(q.GetJobCost, self.costs.on_query)
+        server.register(q.StopJobs, self.jobs.on_stop_query)
+        server.register(q.StartDrain, self.drain.on_drain_query)
+        server.register(q.WatchDrain, self.drain.on_watch_query)
+        server.register(q.GetDrainDeadline, self.drain.on_deadline_query)
+        server.register(q.FollowUsage, self.usage.on_query)
+        server.register(q.GetMetrics, self.metrics.on_query)
+        server.register(q.GetUtilization, self.utilization.on_query)
+        server.register(q.FollowArchive, lambda query: self._start_archive()[0].on_query(query))
+        server.register(q.ListArchivedLogs, lambda query: self._start_archive()[1].on_files(query))
+        server.register(q.ReadArchivedLog, lambda query: self._start_archive()[1].on_read(query))
+        server.register(q.ReadArchivedSamples, lambda query: self._start_archive()[1].on_samples(query))
+        server.register(q.GetMemory, processes.on_memory)
+        server.register(q.GetObjectCopies, partial(on_object_copies, store.table, self.pulls))
+        server.register(q.GetPending, processes.on_pending)
+        server.register(q.ListTasks, self.task_queries.on_tasks)
+        server.register(q.ListAttempts, self.task_queries.on_attempts)
+        server.register(q.GetTaskStream, self.timeline.on_stream)
+        server.register(q.CancelAtOwner, processes.on_cancel)
+        server.register(q.ListRuntimeEnvs, lambda query: query.reply({"runtime_envs": self.environments.rows()}))
+        server.register(q.GetPeers, state.on_peers)
+        server.register(q.ListActorStates, lambda query: query.reply({"actor_states": self.state_replica.rows()}))
+        server.register(q.GetStartTimes, lambda query: query.reply(local.start_times()))
+        server.register(q.Relay, relay.on_query)
+        server.register(q.GetStacks, processes.on_stack)
+        server.register(q.GetRelease, lambda query: query.reply({"previous": PREVIOUS}))
+        server.register(q.TakeProfile, processes.on_profile)
+        server.register(q.GetProcessUsage, processes.on_usage)
+        server.register(q.GetTimeline, processes.on_timeline)
+        server.register(q.StopNode, partial(on_stop, control.stop))
+        server.register(q.WriteJobLog, self.job_logs.on_write)
+        server.register(q.ReadJobLog, self.job_logs.on_read)
+        server.register(q.DeleteJobLogs, self.job_logs.on_delete)
+        server.register(q.OfferJobLogs, self.job_logs.on_offer)
+        return server
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
@@ -494,7 +496,7 @@ class Raylet:
         queries = self.worker_queries
         calls = NodeCalls(self.reactor, node_id, self.peers, self.query_server)
         facts = LocalFacts(self.info, clients, self.leases, self.actors, self.usage, queries)
-        calls.serve(FACTS_QUERY, FactsWanted, facts.gather)
+        calls.serve(FactsWanted, facts.gather)
         notices = DriverNotices(self.gcs, clients, queries, calls)
         surveys = WaitSurveys(node_id, self.gcs, calls, notices)
         self.client_server.router.register(ExplainWaits, surveys.on_explain)

@@ -6,12 +6,11 @@ from its owner, a blocked thread from its process, and leases from their node. E
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from ftray.wire.placement import Where
+from ftray.wire.queries import ProcessQuery, StructQuery
 from ftray.wire.usage import Launchable
-
-FACTS_QUERY = "wait_facts"
 
 
 class Process(Struct, frozen=True, array_like=True):
@@ -133,9 +132,17 @@ class ResourceFacts(Struct):
     launchable: tuple[Launchable, ...] = ()
 
 
-class FactsWanted(Struct):
-    """The arguments of the query."""
+class NodeFacts(Struct):
+    """A node's answer. It leaves out the processes that are gone or did not answer in time."""
 
+    processes: list[ProcessFacts] = []
+    resources: ResourceFacts | None = None
+
+
+class FactsWanted(StructQuery[NodeFacts]):
+    """The query to a node."""
+
+    what = "wait_facts"
     processes: dict[str, list[bytes]] = {}
     """The task ids of the work to report, by worker id in hexadecimal."""
     resources: bool = False
@@ -144,9 +151,19 @@ class FactsWanted(Struct):
     task_ids: list[bytes] = []
     """Further work for its owner to report, if `everyone` is set."""
 
+    @classmethod
+    def answer_type(cls) -> type[NodeFacts]:
+        return NodeFacts
 
-class NodeFacts(Struct):
-    """The answer. It leaves out the processes that are gone or did not answer in time."""
 
-    processes: list[ProcessFacts] = []
-    resources: ResourceFacts | None = None
+class ProcessFactsWanted(ProcessQuery[ProcessFacts]):
+    """A node's query to one of its processes."""
+
+    what = "wait_facts"
+    sends_raw_bytes = True
+    task_ids: list[bytes]
+    samples: bool
+
+    @classmethod
+    def decode_answer(cls, payload: bytes) -> ProcessFacts:
+        return json.decode(payload, type=ProcessFacts)

@@ -7,24 +7,32 @@ from __future__ import annotations
 
 from math import inf
 
-from msgspec import Struct
+from msgspec import json
 
-NOTICE_QUERY = "notice"
-SPILLED_QUERY = "spilled"
+from ftray.wire.queries import ProcessQuery
+
 REMEMBERED_MAX = 10_000
 SIMILAR_PAUSE_S = 60.0
 
 
-class Spilled(Struct):
-    """Objects that a node has just written to disk. Their owner may answer with the text of a notice."""
+class Spilled(ProcessQuery[dict[str, str]]):
+    """Objects that a node has just written to disk. Their owner may answer with the text of a notice as `hint`."""
 
+    what = "spilled"
     owner: bytes
     object_ids: list[bytes]
     node_id: bytes
     capacity_bytes: int
 
+    @classmethod
+    def decode_answer(cls, payload: bytes) -> dict[str, str]:
+        return json.decode(payload, type=dict[str, str])
 
-class Notice(Struct):
+
+class Notice(ProcessQuery[dict[str, str]]):
+    """A warning for a driver to print. The answer is empty."""
+
+    what = "notice"
     text: str
     kind: str
     """Problems of one kind come from the same code, so one warning stands for all that arise together."""

@@ -1,7 +1,7 @@
 """The archive: the copies that heads keep of each node's utilization samples and of the ends of its logs.
 
-Role: pure data. A head sends the query `FEED` to a node once, and gets an `Update` whenever there is something new.
-Readers send the other queries to the heads. All replies are MessagePack.
+Role: pure data. A head sends `FollowArchive` to a node once, and gets an `Update` whenever there is something new.
+Readers send the other queries of the archive (`node_queries.py`) to the heads. All replies are MessagePack.
 
 Rejected: nodes that push (each would have to learn which heads exist and which release they run; a head of the previous
 release just never asks); the GCS's log (each line of output would be synced to the heads' disks).
@@ -14,10 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-FEED = "archive_feed"
-FILES = "archive_files"
-READ = "archive_read"
-SAMPLES = "archive_samples"
+from ftray.wire.queries import Position
 
 FILE_BYTES_MAX = 256 << 10
 FILES_MAX = 256
@@ -26,15 +23,6 @@ TOTAL_BYTES_MAX = 256 << 20
 DEAD_NODES_MAX = 1_000
 LOG_NAME = re.compile(r"raylet\.log|dashboard\.log|worker-[0-9]{1,10}\.(out|err)")
 """The files that are copied. A name is only ever a key, never a path on the head."""
-
-Position = Annotated[int, msgspec.Meta(ge=0, le=1 << 59)]
-
-
-class Known(msgspec.Struct):
-    """The arguments of `FEED`: how far the head's copy goes."""
-
-    samples: Position = 0
-    logs: dict[str, Position] = {}
 
 
 class Piece(msgspec.Struct, array_like=True):
@@ -55,7 +43,7 @@ class Update(msgspec.Struct, array_like=True):
 
 
 class LogCopy(msgspec.Struct, array_like=True):
-    """A file in the answers to `FILES`, without its data, and to `READ`."""
+    """A file in the answers to `ListArchivedLogs`, without its data, and to `ReadArchivedLog`."""
 
     node_id: str
     name: str
@@ -69,7 +57,7 @@ class LogCopy(msgspec.Struct, array_like=True):
 
 
 class SampleCopy(msgspec.Struct, array_like=True):
-    """A node in the answer to `SAMPLES`."""
+    """A node in the answer to `ReadArchivedSamples`."""
 
     node_id: str
     age_s: float

@@ -10,8 +10,6 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-QUERY = "metrics"
-"""The name of the query that a raylet answers with its metrics."""
 SAMPLE_INTERVAL_S = 5.0
 """How often a raylet samples its utilization."""
 SAMPLES_KEPT = 720

@@ -53,12 +53,10 @@ An older peer is refused at its first message, with `too_old`:
 from __future__ import annotations
 
 PREVIOUS = "5331cec"
-RELEASE_QUERY = "release"
-"""A node answers this query with the oldest release that may share its cluster."""
 
 
 def is_older_than_previous(refusal: str) -> bool:
-    """Judges a node by its error for `RELEASE_QUERY`, which lists the queries that the node knows."""
+    """Judges a node by its error for `GetRelease`, which lists the queries that the node knows."""
     return refusal.startswith("unknown query") and "process_usage" not in refusal
 
 

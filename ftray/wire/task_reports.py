@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import compress, islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -257,24 +257,18 @@ class TaskReport(msgspec.Struct, array_like=True):
 
 
 class TaskQuery(msgspec.Struct):
-    """The arguments of the query `tasks`."""
+    """The selection in a query for tasks, to a node or to an owner."""
 
     filters: list[Filter] = []
     limit: int = 0
     prefix: str = ""
     """Selects the tasks whose ids start with this."""
 
-    @classmethod
-    def of(cls, arguments: dict[str, Any]) -> TaskQuery:
-        """Raises ValueError."""
-        try:
-            query = msgspec.convert(arguments, cls)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"invalid query for tasks: {error}") from None
-        check_limit(query.limit)
-        if unknown := sorted({each.key for each in query.filters} - TASK_KEYS):
+    def check(self) -> None:
+        """Raises ValueError for a limit that is out of range, or a key that this release does not know."""
+        check_limit(self.limit)
+        if unknown := sorted({each.key for each in self.filters} - TASK_KEYS):
             raise ValueError(f"this node cannot filter tasks by {unknown[0]!r:.100}")
-        return query
 
     def admits(self, row: TaskRow) -> bool:
         return row.task_id.startswith(self.prefix) and all(x.admits(getattr(row, x.key)) for x in self.filters)

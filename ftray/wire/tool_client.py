@@ -6,10 +6,9 @@ Role: shell, on one blocking socket. Uses the standard handshake, frames and mes
 from __future__ import annotations
 
 import contextlib
-import json
 import socket
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 from ftray import system
 from ftray.config import Config
@@ -20,7 +19,10 @@ from ftray.wire.endpoints import parse_endpoint
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_TOOL, ClientHandshake
 from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
+from ftray.wire.queries import NodeQuery, decode_json
 from ftray.wire.tls_setting import tls_dir_of
+
+A = TypeVar("A")
 
 
 class ToolError(FtrayError):
@@ -82,8 +84,15 @@ class ToolClient:
             raise
         self._frames: Iterator[tuple[bytes, bytes | bytearray]] = self._decoder.feed(handshake.rest)
 
+    def ask(self, query: NodeQuery[A]) -> A:
+        """Sends a query and returns its answer. Raises ToolError, or the constructor's errors."""
+        return query.decode_answer(self._exchange(query.what, query.wire_arguments()))
+
     def query(self, what: str, **arguments: Any) -> Any:
-        """Sends a query and returns the decoded JSON answer. Raises ToolError, or the constructor's errors."""
+        """Like `ask`, for a query that is given by its name on the wire, and whose answer is JSON."""
+        return decode_json(self._exchange(what, arguments))
+
+    def _exchange(self, what: str, arguments: dict[str, Any]) -> bytes:
         self._request += 1
         self._deadline = system.monotonic() + self._timeout_s
         self._socket.settimeout(self._timeout_s)
@@ -93,7 +102,7 @@ class ToolClient:
             if isinstance(message, ToolReply) and message.request == self._request:
                 if message.error:
                     raise ToolError(message.error, message.code)
-                return json.loads(bytes(payload)) if payload else None
+                return bytes(payload)
 
     def _next(self) -> tuple[Message, bytes | bytearray]:
         while True:

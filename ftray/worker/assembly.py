@@ -15,9 +15,10 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
-from ftray.waits.facts import FACTS_QUERY
-from ftray.waits.notices import NOTICE_QUERY, SPILLED_QUERY
+from ftray.waits.facts import ProcessFacts, ProcessFactsWanted
+from ftray.waits.notices import Notice, Spilled
 from ftray.wire.messages import ClientQuery, ClientReply
+from ftray.wire.queries import Handlers
 from ftray.worker.core import Core
 from ftray.worker.diagnostics import hints
 from ftray.worker.diagnostics.wait_facts import FactReporter
@@ -63,16 +64,18 @@ def _on_query(core: Core, message: ClientQuery) -> None:
 
 
 def _answer(core: Core, what: str, arguments: dict[str, Any]) -> object:
-    if what == NOTICE_QUERY:
-        return hints.on_notice(core.objects, arguments)
-    if what == SPILLED_QUERY:
-        return hints.on_spilled(core.objects, arguments)
-    if what != FACTS_QUERY:
-        return introspector(core).answer(what, arguments)
+    handlers = Handlers()
+    handlers.register(Notice, lambda query: hints.on_notice(core.objects, query))
+    handlers.register(Spilled, lambda query: hints.on_spilled(core.objects, query))
+    handlers.register(ProcessFactsWanted, lambda query: _report_facts(core, query))
+    return (handlers if what in handlers else introspector(core)).answer(what, arguments)
+
+
+def _report_facts(core: Core, query: ProcessFactsWanted) -> ProcessFacts:
     reporter = FactReporter(core.runtime, core.objects.watch, core.submitter, core.actors, core.groups)
     if (execution := core.execution) is not None:
         reporter.add_execution(execution.state, execution.events, execution.running_name())
-    return reporter.report(arguments["task_ids"], arguments["samples"])
+    return reporter.report(query.task_ids, query.samples)
 
 
 def introspector(core: Core) -> Introspector:

@@ -63,6 +63,7 @@ from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
     from ftray.succession.worker.ownership_transfer import OwnershipTransfer
+    from ftray.wire import query_answers
 
 log = logging.getLogger("ftray.worker")
 
@@ -249,7 +250,7 @@ class Execution:
         from_peers.register(messages.StreamRead, lambda link, message: generators.on_stream_read(message))
         from_peers.register(messages.CancelTask, lambda link, message: cancels.on_cancel(message, link.peer.worker_id))
 
-    def usage(self) -> dict[str, Any]:
+    def usage(self) -> query_answers.LoneTask:
         return self._meter.answer()
 
     def running_name(self) -> str | None:
@@ -275,5 +276,5 @@ class Execution:
             found.append((kind, start_ms / 1e3, now_s, name or "", task_id))
         return found
 
-    def idleness(self) -> dict[str, Any]:
+    def idleness(self) -> query_answers.Idleness:
         return {"since_s": self._idleness.since_s(), "lossless": self._idleness.is_lossless()}

@@ -25,6 +25,7 @@ from ftray.ids import (
 )
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
+from ftray.wire import node_queries as q
 from ftray.worker.core import Core
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.context import TaskContext
@@ -103,14 +104,14 @@ class LocalCore(Core):
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
         """Answers a CLI query as a node would. Raises FtrayError."""
         node = self.gcs.state.store.nodes[self.runtime.node_id]
-        if what == "resources":
+        if what == q.GetResources.what:
             free = self._available(node.resources)
             return {
                 "total": without_addresses(node.resources),
                 "available": without_addresses(free),
                 "available_addresses": {name: amount for name, amount in free.items() if is_address_resource(name)},
             }
-        if what == "node":
+        if what == q.GetNode.what:
             here = place.get()
             row = {
                 "worker_id": self.runtime.worker_id.hex(),
@@ -118,11 +119,11 @@ class LocalCore(Core):
                 "resources": here.needs if here is not None else {},
             }
             return {"node": {"labels": node.labels}, "leases": [row]}
-        if what == "memory":
+        if what == q.GetMemory.what:
             return {"objects": [], "processes": []}  # there is no object store
-        if what == "peers":
+        if what == q.GetPeers.what:
             return {"node_id": self.runtime.node_id.hex()}
-        if what == "timeline":
+        if what == q.GetTimeline.what:
             return {
                 "node_pid": os.getpid(),
                 "node_id": self.runtime.node_id.hex(),

@@ -60,6 +60,7 @@ def log_cost(runtime: Runtime) -> None:
     """Logs the cost that the history has, if it includes repeated work or a wait. The driver has left its node."""
     with contextlib.suppress(OSError, FtrayError):  # The imports need a descriptor too.
         from ftray.history.costs import describe_cost
+        from ftray.wire.node_queries import GetJobCost
         from ftray.wire.tool_client import ToolClient
 
         endpoint = runtime.raylet_endpoint
@@ -67,7 +68,7 @@ def log_cost(runtime: Runtime) -> None:
         with ToolClient(
             endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S, tls_dir=tls_dir
         ) as node:
-            cost = node.query("job_cost", job_id=runtime.job_id.hex())
+            cost = node.ask(GetJobCost(runtime.job_id.hex()))
         if cost is not None and (cost["repeated_s"] or cost["waiting_s"]):
             log.warning("job %s: %s", runtime.job_id.hex(), describe_cost(cost))
 
@@ -86,6 +87,7 @@ def _report_pending() -> None:
 
 
 def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int) -> None:
+    from ftray.wire.node_queries import AddToHistory
     from ftray.wire.tool_client import ToolClient
 
     link = error = uncaught_exception()
@@ -103,5 +105,5 @@ def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int)
                 endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S, tls_dir=runtime.reactor.tls_dir
             ) as node,
         ):
-            node.query("record_history", batch=batch)
+            node.ask(AddToHistory(batch))
             return

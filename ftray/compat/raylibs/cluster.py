@@ -18,6 +18,7 @@ from ftray.autoscaler.spec import ClusterSpec
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
+from ftray.wire.node_queries import GetDrainDeadline
 from ftray.worker.runtime.waiting import Answer, block
 
 QUERY_TIMEOUT_S = 2.0
@@ -57,9 +58,9 @@ def get_draining_nodes(timeout_s: float | None = None) -> dict[str, int]:
     from ftray.api.cluster.admin_access import session_connection
 
     with session_connection(running_core()) as connection:
-        replies = connection.query([(node.endpoint, "drain_deadline", {}) for node in draining], QUERY_TIMEOUT_S)
+        replies = connection.ask([(node.endpoint, GetDrainDeadline()) for node in draining], QUERY_TIMEOUT_S)
     now_ms = system.wall_time() * 1000.0
-    left = (None if reply.error else reply.json()["left_ms"] for reply in replies)
+    left = (None if reply.error else reply.answer()["left_ms"] for reply in replies)
     return {node.node_id.hex(): NO_DEADLINE if ms is None else int(now_ms + ms) for node, ms in zip(draining, left)}
 
 

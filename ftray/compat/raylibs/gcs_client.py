@@ -13,12 +13,13 @@ from typing import Any, NamedTuple
 
 import ftray
 from ftray import system
-from ftray.api.context import ask_raylet
+from ftray.api.context import ask_node
 from ftray.compat.raylibs import cluster, large_values
 from ftray.exceptions import FtrayError
 from ftray.experimental import internal_kv
 from ftray.gcs.state.tables import NodeState
 from ftray.ids import host_of
+from ftray.wire.node_queries import GetResources
 from ftray.wire.placement import is_driver_node, labels_of
 from ftray.wire.threads import start_thread
 
@@ -56,7 +57,7 @@ class _FreeResources:
 
     def _refresh(self) -> None:
         with contextlib.suppress(FtrayError):
-            nodes = ask_raylet("resources", per_node=True).get("per_node", {})
+            nodes = ask_node(GetResources(per_node=True)).get("per_node", {})
             self._nodes = [NodeUsage(bytes.fromhex(node_id), free) for node_id, free in nodes.items()]
         self._due_s = system.monotonic() + RESOURCES_PERIOD_S
 

@@ -18,6 +18,7 @@ from ftray.admin.connection import ClusterConnection
 from ftray.dashboard.replies import Access, access, error_reply
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import Table
+from ftray.wire.node_queries import GetNode
 
 TIMEOUT_S = 2.0
 FRESH_S = 0.2
@@ -52,7 +53,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     assert session is not None
     impatient = ClusterConnection(connection.address, TIMEOUT_S)
     head = Probe(
-        lambda: impatient.query([(session["raylet_endpoint"], "node", {})], TIMEOUT_S)[0].json(),
+        lambda: impatient.ask([(session["raylet_endpoint"], GetNode())], TIMEOUT_S)[0].answer(),
         "this head does not answer",
     )
     leader = Probe(lambda: impatient.read(Table.NODES, bytes.fromhex(session["node_id"])), "the cluster has no leader")

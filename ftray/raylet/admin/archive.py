@@ -17,16 +17,17 @@ from ftray.backoff import Backoff
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord
 from ftray.raylet.admin.archive_store import ArchiveStore
-from ftray.raylet.admin.log_queries import glob_of
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import Peer
 from ftray.scheduling.budgets import archive_memory_bytes
-from ftray.wire.archive import FEED, TOTAL_BYTES_MAX, Update
+from ftray.wire.archive import TOTAL_BYTES_MAX
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.messages import Message, ToolReply
+from ftray.wire.node_queries import FollowArchive, ListArchivedLogs, ReadArchivedLog, ReadArchivedSamples
 from ftray.wire.placement import is_driver_node
+from ftray.wire.queries import tool_query
 from ftray.wire.reactor import Link, Reactor
 
 DIALS_PER_TICK = 200
@@ -34,7 +35,6 @@ REDIAL = Backoff(1_000.0, 30_000.0)
 SILENCE_MS = 30_000.0
 """A node sends a sample far more often. The head sends nothing, so it would never notice a broken link otherwise."""
 FILES_LISTED_MAX = 20_000
-_decode_update = msgspec.msgpack.Decoder(Update).decode
 
 
 class _Source(msgspec.Struct, eq=False):
@@ -48,8 +48,6 @@ class _Source(msgspec.Struct, eq=False):
 
 
 class Archive(FailsAlone):
-    """The handlers of queries raise ValueError for bad arguments."""
-
     def __init__(self, reactor: Reactor, info: NodeInfo) -> None:
         self._reactor = reactor
         self._info = info
@@ -92,7 +90,7 @@ class Archive(FailsAlone):
         except (OSError, ValueError):
             return
         link.tag = source
-        link.send(ToolQuery(1, FEED, msgspec.to_builtins(self._store.known(source.node_id))))
+        link.send(tool_query(1, self._store.known(source.node_id)))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         source: _Source = link.tag
@@ -101,7 +99,7 @@ class Archive(FailsAlone):
         if message.error:
             raise ProtocolError(f"the node gives no copies of its logs and samples: {message.error:.200}")
         try:
-            self._store.add(source.node_id, _decode_update(payload), system.wall_time())
+            self._store.add(source.node_id, FollowArchive.decode_answer(bytes(payload)), system.wall_time())
         except ValueError as error:
             raise ProtocolError(f"an invalid copy of logs and samples: {error}") from None
         source.due_ms = self._reactor.now_ms() + SILENCE_MS
@@ -114,24 +112,21 @@ class Archive(FailsAlone):
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
-    def on_files(self, query: Query) -> None:
-        """Replies with the matching files of the nodes, those heard from last first."""
+    def on_files(self, query: Query[ListArchivedLogs]) -> None:
         store = self._store
-        glob = glob_of(query)
-        nodes = sorted(query.argument("node_ids", list[str]), key=store.heard_s, reverse=True)
+        glob = query.arguments.glob
+        nodes = sorted(query.arguments.node_ids, key=store.heard_s, reverse=True)
         found = (store.log(x, name, False) for x in nodes for name in store.names(x) if fnmatchcase(name, glob))
-        query.reply_encoded(msgspec.msgpack.encode(list(islice(found, FILES_LISTED_MAX))))
+        query.reply(list(islice(filter(None, found), FILES_LISTED_MAX)))
 
-    def on_read(self, query: Query) -> None:
-        """Replies with when the node was last heard from, and the file if it is here."""
-        node_id = query.argument("node_id", str)
-        found = self._store.log(node_id, query.argument("file", str), True)
-        query.reply_encoded(msgspec.msgpack.encode((self._store.heard_s(node_id), found)))
+    def on_read(self, query: Query[ReadArchivedLog]) -> None:
+        node_id = query.arguments.node_id
+        found = self._store.log(node_id, query.arguments.file, True)
+        query.reply((self._store.heard_s(node_id), found))
 
-    def on_samples(self, query: Query) -> None:
-        window_s = query.argument("window_s", float)
-        stride = max(1, query.argument("stride", int))
+    def on_samples(self, query: Query[ReadArchivedSamples]) -> None:
+        asked = query.arguments
+        stride = max(1, asked.stride)
         now_s = system.wall_time()
-        nodes = dict.fromkeys(query.argument("node_ids", list[str]))
-        found = [each for node_id in nodes if (each := self._store.samples(node_id, window_s, stride, now_s))]
-        query.reply_encoded(msgspec.msgpack.encode(found))
+        found = (self._store.samples(x, asked.window_s, stride, now_s) for x in dict.fromkeys(asked.node_ids))
+        query.reply(list(filter(None, found)))

@@ -19,7 +19,8 @@ from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.base.log_files import RotatedFile
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.archive import FILE_BYTES_MAX, Known, Piece, Update
+from ftray.wire.archive import FILE_BYTES_MAX, Piece, Update
+from ftray.wire.node_queries import FollowArchive
 
 NODE_TICK_BYTES = 128 << 10
 CLUSTER_TICK_BYTES = 4 << 20
@@ -32,8 +33,9 @@ HEADS_MAX = 16
 
 
 class _Head(msgspec.Struct):
-    query: Query
-    known: Known
+    query: Query[FollowArchive]
+    known: FollowArchive
+    """How far its copy goes."""
     credit_bytes: int = 0
     changes: int = -1
     """The value of `LogTails.changes` up to which it has everything."""
@@ -49,9 +51,8 @@ class ArchiveFeed:
         self._polled = dict.fromkeys(("raylet.log", "dashboard.log") if is_head else ("raylet.log",), 0)
         """How much has been read of the files that processes write to by themselves."""
 
-    def on_query(self, query: Query) -> None:
-        """Raises ValueError for bad arguments."""
-        head = _Head(query, msgspec.convert(query.arguments, Known))
+    def on_query(self, query: Query[FollowArchive]) -> None:
+        head = _Head(query, query.arguments)
         self._heads.append(head)
         if len(self._heads) > HEADS_MAX:
             self._heads.pop(0).query.link.close("too many heads have asked for copies")
@@ -97,4 +98,4 @@ class ArchiveFeed:
         samples, head.known.samples = self._utilization.following(head.known.samples, SAMPLES_PER_UPDATE)
         if samples or pieces:
             update = Update(system.wall_time(), samples, head.known.samples, pieces)
-            head.query.reply_encoded(msgspec.msgpack.encode(update))
+            head.query.reply(update)

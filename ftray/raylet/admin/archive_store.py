@@ -24,13 +24,13 @@ from ftray.wire.archive import (
     LOG_NAME,
     NODE_BYTES_MAX,
     TOTAL_BYTES_MAX,
-    Known,
     LogCopy,
     Piece,
     SampleCopy,
     Update,
 )
 from ftray.wire.metrics import PACKED, SAMPLES_KEPT
+from ftray.wire.node_queries import FollowArchive
 
 FILE_OVERHEAD_BYTES = 256
 """What a file counts beyond its data."""
@@ -152,11 +152,11 @@ class ArchiveStore:
         self._dead: dict[str, None] = {}
         self.size_bytes = 0
 
-    def known(self, node_id: str) -> Known:
+    def known(self, node_id: str) -> FollowArchive:
         """For a node that is alive, perhaps again."""
         self._dead.pop(node_id, None)
         node = self._nodes.get(node_id) or _Node()
-        return Known(node.samples_end, {name: tail.end for name, tail in node.logs.files.items()})
+        return FollowArchive(node.samples_end, {name: tail.end for name, tail in node.logs.files.items()})
 
     def add(self, node_id: str, update: Update, now_s: float) -> None:
         """Raises ValueError for an invalid update, and then changes nothing."""

@@ -7,19 +7,23 @@ Rejected: sending it as worker output (a driver may have turned that off, and ea
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Callable
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import JobRecord, Record, Table
-from ftray.raylet.admin.node_calls import Done, NodeCalls
-from ftray.raylet.admin.worker_queries import WorkerQueries
+from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients
-from ftray.waits.notices import NOTICE_QUERY, Notice
+from ftray.raylet.base.worker_queries import WorkerQueries
+from ftray.waits.notices import Notice
+from ftray.wire.queries import NodeQuery
 
 REPLY_MS = 1_000.0
 
 
-class Delivery(msgspec.Struct):
+class Delivery(NodeQuery[dict[str, str]]):
+    """Passes a notice to the node of its driver. The answer is empty."""
+
+    what = "notice"
     driver_id: bytes
     notice: Notice
 
@@ -30,18 +34,17 @@ class DriverNotices:
         self._clients = clients
         self._queries = queries
         self._calls = calls
-        calls.serve(NOTICE_QUERY, Delivery, self._deliver)
+        calls.serve(Delivery, self._deliver)
 
     def send(self, job_id: bytes, notice: Notice) -> None:
         def on_job(job: Record | None) -> None:
             if isinstance(job, JobRecord):
-                self._calls.call(job.node_id, NOTICE_QUERY, Delivery(job.driver_worker_id, notice))
+                self._calls.call(job.node_id, Delivery(job.driver_worker_id, notice))
 
         self._gcs.read(Table.JOBS, job_id, on_job, on_error=lambda code, text: None, cached=True)
 
-    def _deliver(self, delivery: Delivery, done: Done) -> None:
+    def _deliver(self, delivery: Delivery, done: Callable[[dict[str, str]], None]) -> None:
         driver = self._clients.by_id.get(delivery.driver_id)
         if driver is not None and driver.explains_waits:
-            arguments = msgspec.to_builtins(delivery.notice)
-            self._queries.ask([driver], NOTICE_QUERY, arguments, REPLY_MS, lambda replies: None)
-        done(b"{}")
+            self._queries.ask([driver], delivery.notice, REPLY_MS, lambda replies: None)
+        done({})

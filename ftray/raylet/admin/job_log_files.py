@@ -14,10 +14,11 @@ import os
 from bisect import insort
 from dataclasses import dataclass
 
+from ftray.wire.node_queries import Ranges
+
 LOGS_MAX = 2_000
 TOTAL_BYTES_MAX = 1 << 30
 READ_BYTES_MAX = 512 << 10
-Ranges = list[tuple[int, int]]
 
 
 @dataclass(slots=True)

@@ -6,20 +6,21 @@ meanwhile goes to its other copies.
 
 from __future__ import annotations
 
-import base64
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
-import msgspec
-
-from ftray.raylet.admin.job_log_files import JobLogFiles, Ranges
-from ftray.raylet.admin.query_relay import NodeQuery, Request
+from ftray.raylet.admin.job_log_files import JobLogFiles
+from ftray.raylet.admin.query_relay import OutgoingQuery
 from ftray.raylet.base.services import Services
+from ftray.wire.node_queries import OfferJobLogs, Relay, WriteJobLog
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
+
+A = TypeVar("A")
 
 CONNECT_TIMEOUT_S = 2.0
 TIMEOUT_S = 5.0
@@ -45,13 +46,13 @@ class Handover:
         for head in heads:
             try:
                 offer = await self._use_files(self._files.ranges)
-                wanted = msgspec.json.decode(await self._ask(head, "job_log_offer", logs=offer), type=dict[str, Ranges])
+                wanted = await self._ask(head, OfferJobLogs(offer))
                 for number, (name, ranges) in enumerate(wanted.items()):
                     on_progress(len(wanted) - number)
                     for start, end in ranges:
                         await self._send(head, name, start, end)
                 return
-            except (OSError, msgspec.DecodeError) as error:
+            except (OSError, ValueError) as error:
                 log.warning("the output of jobs was not handed over to the head at %s: %s", head, error)
 
     async def _send(self, head: str, name: str, start: int, end: int) -> None:
@@ -59,18 +60,17 @@ class Handover:
             offset, data, _ = await self._use_files(partial(self._files.read, name, start))
             if not data or offset >= end:  # It has been deleted meanwhile.
                 return
-            text = base64.b64encode(data[: end - offset]).decode()
-            await self._ask(head, "job_log_write", name=name, offset=offset, data=text)
+            await self._ask(head, WriteJobLog(name, offset, data[: end - offset]))
             start = offset + len(data)
 
-    async def _ask(self, head: str, what: str, **arguments: object) -> bytes:
-        """Raises OSError."""
+    async def _ask(self, head: str, query: NodeQuery[A]) -> A:
+        """Raises OSError, or ValueError for a malformed answer."""
         replies: list[tuple[str, str, bytes]] = []
         with self._services.locked():
-            request = Request(head, what, arguments, TIMEOUT_S, CONNECT_TIMEOUT_S)
-            NodeQuery(self._reactor, request, lambda *reply: replies.append(reply))
+            request = Relay.of(head, query, TIMEOUT_S, CONNECT_TIMEOUT_S)
+            OutgoingQuery(self._reactor, request, lambda *reply: replies.append(reply))
         await self._services.wait_until(lambda: replies)
         error, _, payload = replies[0]
         if error:
             raise ConnectionError(error)
-        return payload
+        return query.decode_answer(payload)

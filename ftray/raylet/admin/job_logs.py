@@ -11,25 +11,32 @@ import os
 import re
 from collections.abc import Callable, Sequence, Set
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from ftray import system
 from ftray.gcs.client import GcsClient
-from ftray.raylet.admin.job_log_files import LOGS_MAX, TOTAL_BYTES_MAX, JobLogFiles, Ranges
+from ftray.raylet.admin.job_log_files import LOGS_MAX, TOTAL_BYTES_MAX, JobLogFiles
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.scheduling.budgets import job_log_disk_bytes
 from ftray.scheduling.draining import Effect, NodeContents
+from ftray.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Reactor
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import JobLogPiece
+
+A = TypeVar("A")
 
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9]{1,10}")
 
 
 class JobLogQueries:
-    """The handlers raise ValueError for bad arguments. It is `Drainable`."""
+    """Answers the queries about jobs' output, and hands the copies over in a drain (`Drainable`)."""
 
     def __init__(
         self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus, gcs: GcsClient
@@ -47,14 +54,6 @@ class JobLogQueries:
         self._busy = trio.StrictFIFOLock()
         self._unsent: int | None = None
         """During a drain: how many logs are yet to be handed over."""
-
-    def handlers(self) -> dict[str, Callable[[Query], None]]:
-        return {
-            "job_log_write": self._on_write,
-            "job_log_read": self._on_read,
-            "job_log_delete": self._on_delete,
-            "job_log_offer": self._on_offer,
-        }
 
     def remaining(self, here: NodeContents, ending_jobs: Set[bytes]) -> NodeContents:
         return here._replace(job_logs=len(self._files) if self._unsent is None else self._unsent)
@@ -78,11 +77,10 @@ class JobLogQueries:
         finally:
             self._unsent = 0
 
-    def _on_offer(self, query: Query) -> None:
-        """Replies with those of the offered ranges that this node lacks."""
+    def on_offer(self, query: Query[OfferJobLogs]) -> None:
         if self._status.draining:
             raise ValueError("it is draining too")
-        logs = query.argument("logs", dict[str, Ranges])
+        logs = query.arguments.logs
 
         def lacking() -> dict[str, Ranges]:
             found = {name: [gap for each in had for gap in self._files.gaps(name, *each)] for name, had in logs.items()}
@@ -90,32 +88,30 @@ class JobLogQueries:
 
         self._run(query, lacking)
 
-    def _on_write(self, query: Query) -> None:
-        (name, offset), text, config = _position(query), query.argument("data", str), self._reactor.config
-        if offset < 0:
-            raise ValueError("job_log_write needs an offset of at least 0")
+    def on_write(self, query: Query[WriteJobLog]) -> None:
+        asked = query.arguments
+        _check_name(asked.name)
+        config = self._reactor.config
         limits = (config.log_file_bytes_max, config.log_files_max)
-        self._run(query, lambda: self._files.write(name, offset, base64.b64decode(text), *limits))
+        self._run(query, lambda: self._files.write(asked.name, asked.offset, asked.data, *limits))
 
-    def _on_read(self, query: Query) -> None:
-        name, wanted = _position(query)
+    def on_read(self, query: Query[ReadJobLog]) -> None:
+        _check_name(query.arguments.name)
 
-        def read() -> dict[str, Any]:
-            offset, data, size = self._files.read(name, wanted)
+        def read() -> JobLogPiece:
+            offset, data, size = self._files.read(query.arguments.name, query.arguments.offset)
             return {"offset": offset, "data": base64.b64encode(data).decode(), "size_bytes": size}
 
         self._run(query, read)
 
-    def _on_delete(self, query: Query) -> None:
-        names = query.argument("names", list[str])
-        self._run(query, lambda: self._files.delete(names))
+    def on_delete(self, query: Query[DeleteJobLogs]) -> None:
+        self._run(query, lambda: self._files.delete(query.arguments.names))
 
-    def _run(self, query: Query, work: Callable[[], Any]) -> None:
+    def _run(self, query: Query[NodeQuery[A]], work: Callable[[], A]) -> None:
         context = "the job's log is not accessible on this node: "
-        self._services.start(query.reply_from_thread, self._services, self._busy, work, context)
+        query.reply_from_thread(self._services, self._busy, work, context)
 
 
-def _position(query: Query) -> tuple[str, int]:
-    if not _NAME.fullmatch(name := query.argument("name", str)):
+def _check_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
         raise ValueError(f"{name!r:.100} is not the name of a job's log")
-    return name, query.argument("offset", int)

@@ -5,8 +5,8 @@ Role: shell, under the reactor's lock. Only workers that own a failed task are a
 
 from __future__ import annotations
 
-from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client
+from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.workers.processes import Processes
 from ftray.wire.messages import HasUnreadErrors, ReportUnreadErrors
 from ftray.wire.router import Router
@@ -27,4 +27,4 @@ class LastOutput:
 
     def send(self, driver: Client) -> None:
         workers = [each for each in self._reporters if each.job_id == driver.job_id]
-        self._queries.gather(workers, ReportUnreadErrors, REPLY_MS, lambda _: self._processes.send_last_output(driver))
+        self._queries.request(workers, ReportUnreadErrors, REPLY_MS, lambda: self._processes.send_last_output(driver))

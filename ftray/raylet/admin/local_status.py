@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
@@ -21,6 +21,9 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.bundles import BundleToken
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import NodeState
 
 
 class LocalStatus:
@@ -52,7 +55,7 @@ class LocalStatus:
         self._demand = demand
         self._supervisor = supervisor
 
-    def snapshot(self, running: dict[bytes, str], idle_actors: Collection[bytes] = ()) -> dict[str, Any]:
+    def snapshot(self, running: dict[bytes, str], idle_actors: Collection[bytes] = ()) -> NodeState:
         """This node's own status, with the tasks that its workers reported in `running`."""
         info = self._info
         scheduler = self._leases.scheduler

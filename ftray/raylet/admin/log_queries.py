@@ -8,24 +8,19 @@ from __future__ import annotations
 import base64
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import trio
 
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.session.log_folder import CHUNK_BYTES, list_files, read_chunk
+from ftray.wire.node_queries import ListLogs, ReadLog
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import LogChunk, LogFiles
 
 READERS_MAX = 2
-GLOB_CHARS_MAX = 255
-
-
-def glob_of(query: Query) -> str:
-    """Raises ValueError."""
-    glob = query.argument("glob", str, "*")
-    if len(glob) > GLOB_CHARS_MAX:
-        raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
-    return glob
 
 
 class LogQueries:
@@ -34,29 +29,27 @@ class LogQueries:
         self._directory = directory
         self._readers = trio.Semaphore(READERS_MAX)
 
-    def on_list(self, query: Query) -> None:
-        self._services.start(query.reply_from_thread, self._services, self._readers, partial(self._list, query))
+    def on_list(self, query: Query[ListLogs]) -> None:
+        query.reply_from_thread(self._services, self._readers, partial(self._list, query.arguments.glob))
 
-    def on_read(self, query: Query) -> None:
-        self._services.start(query.reply_from_thread, self._services, self._readers, partial(self._read, query))
+    def on_read(self, query: Query[ReadLog]) -> None:
+        query.reply_from_thread(self._services, self._readers, partial(self._read, query.arguments))
 
-    def _list(self, query: Query) -> dict[str, Any]:
-        glob = glob_of(query)
+    def _list(self, glob: str) -> LogFiles:
         files = [row for row in list_files(self._directory) if fnmatchcase(row["file"], glob)]
         return {"directory": self._directory, "files": files}
 
-    def _read(self, query: Query) -> dict[str, Any] | None:
-        """None if there is no such file."""
-        arguments = query.arguments
+    def _read(self, asked: ReadLog) -> LogChunk | None:
+        size_bytes_max = CHUNK_BYTES if asked.size_bytes_max is None else asked.size_bytes_max
         try:
-            chunk = read_chunk(
-                self._directory,
-                arguments.get("file", ""),
-                arguments.get("lines"),
-                arguments.get("offset", 0),
-                arguments.get("cursor"),
-                arguments.get("size_bytes_max", CHUNK_BYTES),
-            )
+            chunk = read_chunk(self._directory, asked.file, asked.lines, asked.offset, asked.cursor, size_bytes_max)
         except FileNotFoundError:
             return None
-        return {**chunk._asdict(), "data": base64.b64encode(chunk.data).decode()}
+        return {
+            "data": base64.b64encode(chunk.data).decode(),
+            "offset": chunk.offset,
+            "cursor": chunk.cursor,
+            "more": chunk.more,
+            "skipped": chunk.skipped,
+            "copied_s": chunk.copied_s,
+        }

@@ -7,24 +7,28 @@ that have reported before are asked for their latest changes first.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
+from typing import TYPE_CHECKING
 
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.local_status import node_resources
 from ftray.raylet.admin.metric_store import MetricStore
 from ftray.raylet.admin.utilization import Utilization
-from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State
 from ftray.wire.messages import FlushMetrics, ReportMetrics
-from ftray.wire.metrics import decode_report
+from ftray.wire.metrics import Sample, decode_report
+from ftray.wire.node_queries import GetMetrics
 from ftray.wire.reactor import Reactor
 from ftray.wire.router import Router, decode_payload
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Metrics
 
 REPLY_MS = 300.0
 
@@ -61,13 +65,14 @@ class NodeMetrics:
     def on_client_gone(self, client: Client) -> None:
         self._reported.on_process_gone(client.worker_id, self._reactor.now_ms())
 
-    def on_query(self, query: Query) -> None:
-        sample = {"utilization": self._utilization.current()._asdict()}
+    def on_query(self, query: Query[GetMetrics]) -> None:
+        sample = self._utilization.current()
         clients = [client for client in self._clients.by_id.values() if client.worker_id in self._reported.reporters]
-        reply = query.later(lambda replies: query.reply(self._describe() | sample))
-        self._queries.gather(clients, FlushMetrics, REPLY_MS, reply)
+        reply = query.later(lambda: query.reply(self._describe(sample)))
+        self._queries.request(clients, FlushMetrics, REPLY_MS, reply)
 
-    def _describe(self) -> dict[str, Any]:
+    def _describe(self, sample: Sample) -> Metrics:
+        series = self._reported.describe(self._reactor.now_ms())
         scheduler = self._leases.scheduler
         workers = Counter(worker.state for worker in self._leases.pool.workers.values())
         return {
@@ -78,5 +83,7 @@ class NodeMetrics:
             "workers": {state.name: workers[state] for state in State},
             "drivers": sum(client.driver for client in self._clients.by_id.values()),
             "oom_kills": self._memory.kills,
-            **self._reported.describe(self._reactor.now_ms()),
+            "runtime": series["runtime"],
+            "application": series["application"],
+            "utilization": sample._asdict(),
         }

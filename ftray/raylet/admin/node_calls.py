@@ -7,18 +7,17 @@ the raylets, and a node of the previous release just refuses them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-import msgspec
-
-from ftray.raylet.admin.query_relay import NodeQuery, Request
-from ftray.raylet.base.query_server import Query, QueryServer
+from ftray.raylet.admin.query_relay import OutgoingQuery
+from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.cluster.peers import PeerNodes
+from ftray.wire.node_queries import Relay
+from ftray.wire.queries import Declaration, NodeQuery
 from ftray.wire.reactor import Reactor
 
-T = TypeVar("T")
-Done = Callable[[bytes], None]
-"""Takes the answer as JSON, which is empty if there is none."""
+A = TypeVar("A")
+Q = TypeVar("Q", bound=NodeQuery[Any])
 
 TIMEOUT_S = 2.0
 
@@ -29,30 +28,31 @@ class NodeCalls:
         self._node_id = node_id
         self._peers = peers
         self._server = server
-        self._handlers: dict[str, Callable[[Any, Done], None]] = {}
+        self._handlers: dict[str, Callable[[Any, Callable[[Any], None]], None]] = {}
 
-    def serve(self, what: str, kind: type[T], handler: Callable[[T, Done], None]) -> None:
-        def on_query(query: Query) -> None:
-            try:
-                arguments = msgspec.convert(query.arguments, kind)
-            except msgspec.ValidationError as error:
-                raise ValueError(f"invalid arguments of {what}: {error}") from None
-            handler(arguments, query.reply_encoded)
+    def serve(self, kind: Declaration[Q, A], handler: Callable[[Q, Callable[[A], None]], None]) -> None:
+        """The handler gets the query, and a function to call with the answer."""
+        self._handlers[kind.what] = handler
+        self._server.register(cast(type[Q], kind), lambda query: handler(query.arguments, query.reply))
 
-        self._handlers[what] = handler
-        self._server.register(what, on_query)
-
-    def call(self, node_id: bytes, what: str, arguments: msgspec.Struct, done: Done = lambda answer: None) -> None:
-        """Calls `done` once, perhaps at once."""
+    def call(self, node_id: bytes, query: NodeQuery[A], done: Callable[[A | None], None] = lambda answer: None) -> None:
+        """Calls `done` once, perhaps at once, with the answer or with None if there is none."""
         if node_id == self._node_id:
-            self._handlers[what](arguments, done)
+            self._handlers[query.what](query, done)
             return
         peer = self._peers.reachable(node_id)
         if peer is None:
-            done(b"")
+            done(None)
             return
-        request = Request(peer.address, what, msgspec.to_builtins(arguments), TIMEOUT_S, TIMEOUT_S)
+
+        def on_reply(error: str, code: str, payload: bytes) -> None:
+            try:
+                answer = None if error else query.decode_answer(payload)
+            except ValueError:
+                answer = None
+            done(answer)
+
         try:
-            NodeQuery(self._reactor, request, lambda error, code, payload: done(b"" if error else payload))
+            OutgoingQuery(self._reactor, Relay.of(peer.address, query, TIMEOUT_S, TIMEOUT_S), on_reply)
         except OSError:
-            done(b"")
+            done(None)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.store.table import ObjectTable
+from ftray.wire.node_queries import GetObjectCopies
 
 
-def on_object_copies(table: ObjectTable, pulls: PullManager, query: Query) -> None:
-    """Replies with `[is here, is spilled, nodes]` for each of `object_ids`. Raises ValueError for bad arguments."""
-    object_ids = query.argument("object_ids", list[bytes])
-    rows = [[x in table, table.is_spilled(x), sorted(map(bytes.hex, pulls.requesters_of(x)))] for x in object_ids]
+def on_object_copies(table: ObjectTable, pulls: PullManager, query: Query[GetObjectCopies]) -> None:
+    object_ids = query.arguments.object_ids
+    rows = [(x in table, table.is_spilled(x), sorted(map(bytes.hex, pulls.requesters_of(x)))) for x in object_ids]
     query.reply({"copies": rows})

@@ -7,7 +7,6 @@ parts are imported on first use.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,19 +15,31 @@ from ftray.memory.node.monitor import MemoryMonitor
 from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.usage_ledger import UsageLedger
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.messages import ReportUsage
+from ftray.wire.node_queries import (
+    CancelAtOwner,
+    GetMemory,
+    GetPending,
+    GetProcessUsage,
+    GetStacks,
+    GetTimeline,
+    TakeProfile,
+)
+from ftray.wire.process_queries import CancelOwnedTask, GetThreads, ListEvents, ListPending, ListReferences
+from ftray.wire.queries import NodeQuery, ProcessQuery
 from ftray.wire.reactor import Link, Reactor
 
 if TYPE_CHECKING:
     from ftray.raylet.admin.profiles import Profiles
     from ftray.raylet.admin.usage_queries import UsageQueries
+    from ftray.wire.query_answers import Events, Processes, References, Threads
 
 REPLY_MS = 2_000.0
 STACK_REPLY_MS = 1_000.0
@@ -103,52 +114,62 @@ class ProcessQueries:
         if "_profiles" in vars(self):
             self._profiles.on_disconnected(link)
 
-    def on_usage(self, query: Query) -> None:
+    def on_usage(self, query: Query[GetProcessUsage]) -> None:
         self._usage.on_query(query)
 
-    def on_profile(self, query: Query) -> None:
+    def on_profile(self, query: Query[TakeProfile]) -> None:
         self._profiles.on_profile(query)
 
-    def on_memory(self, query: Query) -> None:
-        self._gather(query, self._selected(query), "references", self._memory_usage)
+    def on_memory(self, query: Query[GetMemory]) -> None:
+        @query.later
+        def reply(replies: list[Reply[References]]) -> None:
+            processes = self._processes(replies)
+            store = self._store
+            query.reply({**processes, "store": store.usage(), "objects": store.rows(), "monitor": self._monitor()})
 
-    def on_pending(self, query: Query) -> None:
-        self._gather(query, self._selected(query), "pending", dict)
+        asked = query.arguments
+        references = ListReferences(asked.limit, asked.prefix, asked.inline)
+        self._queries.ask(self._selected(asked.pid), references, REPLY_MS, reply)
 
-    def on_cancel(self, query: Query) -> None:
-        self._gather(query, self._selected(query), "cancel", dict)
+    def on_pending(self, query: Query[GetPending]) -> None:
+        self._pass_on(query, self._selected(query.arguments.pid), ListPending(query.arguments.limit))
 
-    def on_timeline(self, query: Query) -> None:
-        workers = [client for client in self._selected(query) if not client.driver]
-        self._gather(query, workers, "events", self._timeline.describe)
+    def on_cancel(self, query: Query[CancelAtOwner]) -> None:
+        asked = query.arguments
+        self._pass_on(query, self._selected(asked.pid), CancelOwnedTask(asked.task_id, asked.force))
 
-    def on_stack(self, query: Query) -> None:
-        """The arguments `ids` (of workers) and `job_ids` select the processes that match either."""
-        clients = self._selected(query)
-        ids = query.argument("ids", list[str], [])
-        job_ids = query.argument("job_ids", list[str], [])
-        if "ids" in query.arguments:
-            clients = [x for x in clients if x.worker_id.hex() in ids or x.job_id.hex() in job_ids]
+    def on_timeline(self, query: Query[GetTimeline]) -> None:
+        @query.later
+        def reply(replies: list[Reply[Events]]) -> None:
+            query.reply({**self._processes(replies), **self._timeline.describe()})
+
+        workers = [client for client in self._selected(query.arguments.pid) if not client.driver]
+        self._queries.ask(workers, ListEvents(query.arguments.limit), REPLY_MS, reply)
+
+    def on_stack(self, query: Query[GetStacks]) -> None:
+        asked = query.arguments
+        clients = self._selected(asked.pid)
+        if asked.ids is not None:
+            clients = [x for x in clients if x.worker_id.hex() in asked.ids or x.job_id.hex() in asked.job_ids]
         finish = partial(self._services.start, self._dump_stacks, query)
-        self._queries.ask(clients, "stack", {}, STACK_REPLY_MS, finish)
+        self._queries.ask(clients, GetThreads(), STACK_REPLY_MS, finish)
 
-    def _selected(self, query: Query) -> list[Client]:
-        pid = query.arguments.get("pid")
+    def _selected(self, pid: int | None) -> list[Client]:
         clients = [client for client in self._clients.by_id.values() if pid is None or client.pid == pid]
         if pid is not None and not clients:
             raise ValueError(f"no driver or worker of this node has the process id {pid}")
         return clients
 
-    def _gather(self, query: Query, clients: list[Client], what: str, own: Callable[[], dict[str, Any]]) -> None:
-        arguments = {"limit": 1_000, **query.arguments}
-        reply = query.later(lambda replies: query.reply(self._processes(replies) | own()))
-        self._queries.ask(clients, what, arguments, REPLY_MS, reply)
+    def _pass_on(self, query: Query[NodeQuery[Processes]], clients: list[Client], asked: ProcessQuery[Any]) -> None:
+        """Replies with nothing but the answers of these processes."""
+        reply = query.later(lambda replies: query.reply(self._processes(replies)))
+        self._queries.ask(clients, asked, REPLY_MS, reply)
 
-    def _processes(self, replies: list[Reply]) -> dict[str, Any]:
+    def _processes(self, replies: list[Reply[Any]]) -> Processes:
         rows = sorted(map(self._process, replies), key=lambda row: (row["kind"] != "driver", row["pid"]))
         return {"node_id": self._node_id.hex(), "processes": rows}
 
-    def _process(self, reply: Reply) -> dict[str, Any]:
+    def _process(self, reply: Reply[Any]) -> dict[str, Any]:
         client = self._clients.by_id.get(reply.worker_id)
         actor = self._actors.in_worker(reply.worker_id)
         running = ""
@@ -159,18 +180,17 @@ class ProcessQueries:
         job_id = client.job_id.hex() if client is not None else ""
         return {**reply.describe(actor is not None), "running": running, "job_id": job_id, "answer": said}
 
-    def _memory_usage(self) -> dict[str, Any]:
+    def _monitor(self) -> dict[str, Any]:
         last = self._memory.last
-        monitor = {
+        return {
             "kills": self._memory.kills,
             "used_bytes": last.used_bytes if last is not None else 0,
             "limit_bytes": last.limit_bytes if last is not None else 0,
             "where": last.where if last is not None else "",
             "threshold_percent": self._reactor.config.memory_threshold_percent,
         }
-        return {"store": self._store.usage(), "objects": self._store.rows(), "monitor": monitor}
 
-    async def _dump_stacks(self, query: Query, replies: list[Reply]) -> None:
+    async def _dump_stacks(self, query: Query[GetStacks], replies: list[Reply[Threads]]) -> None:
         dumps = await self._profiles.dumps(replies)
         with self._services.locked(), query.reading():
             answer = self._processes(replies)

@@ -20,7 +20,7 @@ import subprocess
 import sys
 import sysconfig
 from functools import partial
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -28,14 +28,19 @@ import trio
 from ftray import system
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.stacks import dump_stack
-from ftray.raylet.admin.worker_queries import BUSY, Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.wire.profiles import DURATION_MAX_S, FINISH_S, PROCESSES_MAX, RATE_MAX_HZ
+from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
+from ftray.wire.node_queries import TakeProfile
+from ftray.wire.process_queries import AllowProfiling
+from ftray.wire.profiles import FINISH_S
 from ftray.wire.reactor import Link
 from ftray.wire.signals import PTRACE_SCOPE
 from ftray.wire.text import visible
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Profile, Threads
 
 PROFILES_MAX = 4
 """How many may run at once on a node."""
@@ -46,14 +51,6 @@ ALLOW_MS = 300.0
 RESULT_BYTES_MAX = 32 << 20
 FOREIGN = "it runs in another container or on another machine than its node: run py-spy there"
 _SCRIPT = os.path.join(os.path.dirname(__file__), "spy.py")
-
-
-class _Request(msgspec.Struct):
-    ids: Annotated[list[str], msgspec.Meta(max_length=PROCESSES_MAX)]
-    """Of workers and drivers."""
-    duration_s: Annotated[int, msgspec.Meta(ge=1, le=DURATION_MAX_S)]
-    rate_hz: Annotated[int, msgspec.Meta(ge=1, le=RATE_MAX_HZ)]
-    idle: bool
 
 
 def is_own_process(client: Client) -> bool:
@@ -121,7 +118,7 @@ def _as_dump(threads: list[Any]) -> str:
     return "\n".join(lines)
 
 
-async def _record(request: _Request, clients: list[Client]) -> dict[str, Any]:
+async def _record(request: TakeProfile, clients: list[Client]) -> Profile:
     own = [client for client in clients if not client.gone and is_own_process(client)]
     refused = {x.worker_id.hex(): "the process has ended" if x.gone else FOREIGN for x in clients if x not in own}
     # A driver's subprocesses may include its node.
@@ -143,37 +140,33 @@ class Profiles:
 
     # --- profiles -----------------------------------------------------------------------------------------------------
 
-    def on_profile(self, query: Query) -> None:
-        """Raises ValueError for bad arguments, or if too many profiles run."""
-        try:
-            request = msgspec.convert(query.arguments, _Request)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"invalid query for a profile: {error}") from None
+    def on_profile(self, query: Query[TakeProfile]) -> None:
+        """Raises ValueError if too many profiles run."""
         if len(self._running) >= PROFILES_MAX:
             raise ValueError(f"the node is already taking {PROFILES_MAX} profiles: try again when one has ended")
         scope = trio.CancelScope()
         self._running[scope] = query.link
-        clients = [client for client in self._clients.by_id.values() if client.worker_id.hex() in request.ids]
+        clients = [client for client in self._clients.by_id.values() if client.worker_id.hex() in query.arguments.ids]
         # Workers have allowed it when they started. A driver does so only if it is to be profiled.
         drivers = [x for x in clients if x.driver and is_own_process(x)] if _ptrace_scope() == "1" else []
-        start = partial(self._services.start, self._profile, scope, query, request, clients)
-        self._queries.ask(drivers, "allow_profiling", {}, ALLOW_MS, lambda replies: start())
+        start = partial(self._services.start, self._profile, scope, query, clients)
+        self._queries.ask(drivers, AllowProfiling(), ALLOW_MS, lambda replies: start())
 
     def on_disconnected(self, link: Link) -> None:
         for scope, its_link in self._running.items():
             if its_link is link:
                 scope.cancel()
 
-    async def _profile(self, scope: trio.CancelScope, query: Query, request: _Request, clients: list[Client]) -> None:
+    async def _profile(self, scope: trio.CancelScope, query: Query[TakeProfile], clients: list[Client]) -> None:
         try:
             with scope:
-                await query.reply_from_task(self._services, _record(request, clients))
+                await query.reply_from_task(self._services, _record(query.arguments, clients))
         finally:
             del self._running[scope]
 
     # --- stacks -------------------------------------------------------------------------------------------------------
 
-    async def dumps(self, replies: list[Reply]) -> dict[bytes, dict[str, Any]]:
+    async def dumps(self, replies: list[Reply[Threads]]) -> dict[bytes, dict[str, Any]]:
         """By worker id, what is added to its row: the `dump` of a silent process, and those of `subprocesses`."""
         clients = {x.worker_id: x for each in replies if (x := self._clients.by_id.get(each.worker_id)) is not None}
         silent = [clients[each.worker_id] for each in replies if each.error == BUSY and each.worker_id in clients]

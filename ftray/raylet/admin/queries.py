@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
@@ -17,16 +17,21 @@ from ftray.ids import host_of, is_address_resource
 from ftray.raylet.admin.gcs_tables import Tables, read_tables
 from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
+from ftray.wire.node_queries import GetPeers, GetResources, GetStatus, StopNode
+from ftray.wire.process_queries import GetRunning
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Resources, Running
 
 REPLY_MS = 200.0
 """How long workers may take to report their running task."""
@@ -36,8 +41,6 @@ _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
 
 
 class StateQueries:
-    """The handlers raise ValueError for bad arguments."""
-
     def __init__(
         self,
         gcs: GcsClient,
@@ -66,11 +69,7 @@ class StateQueries:
         self._local = local
         self._far = far
 
-    def on_resources(self, query: Query) -> None:
-        """Replies with the cluster's total and free resources, after reclaiming those of finished work. The
-        argument `per_node=True` adds each node's free resources."""
-        per_node = query.argument("per_node", bool, False)
-
+    def on_resources(self, query: Query[GetResources]) -> None:
         @query.later
         def reply() -> None:
             scheduler = self._leases.scheduler
@@ -86,17 +85,18 @@ class StateQueries:
                     _add(available, node_resources(free, endpoint))
                     _add(addresses, _addresses(free, endpoint))
                     nodes[node_id.hex()] = free
-            answer = {"total": total, "available": available, "available_addresses": addresses}
-            query.reply({**answer, "per_node": nodes} if per_node else answer)
+            answer: Resources = {"total": total, "available": available, "available_addresses": addresses}
+            if query.arguments.per_node:
+                answer["per_node"] = nodes
+            query.reply(answer)
 
-        requester = query.argument("asker", str, "")
+        requester = query.arguments.asker
         self._reclaimer.reclaim(bytes.fromhex(requester), RESOURCES_EXIT_MS, lambda: self._loads.request_all(reply))
 
-    def on_status(self, query: Query) -> None:
-        """The argument `gcs=False` leaves out the GCS's tables."""
+    def on_status(self, query: Query[GetStatus]) -> None:
         self._reclaimer.reclaim(b"", STATUS_EXIT_MS, query.later(partial(self._status, query)))
 
-    def _status(self, query: Query) -> None:
+    def _status(self, query: Query[GetStatus]) -> None:
         running: list[dict[bytes, str]] = []
         idle_actors: set[bytes] = set()
         read: list[dict[str, Any] | None] = []
@@ -112,7 +112,7 @@ class StateQueries:
             reply_if_complete()
 
         @query.later
-        def on_replies(replies: list[Reply]) -> None:
+        def on_replies(replies: list[Reply[Running]]) -> None:
             answers = {x.worker_id: x.answer for x in replies if x.answer is not None}
             actors = {x: actor for x in answers if (actor := self._actors.in_worker(x)) is not None}
             idle_actors.update(
@@ -123,15 +123,13 @@ class StateQueries:
 
         # Only a worker knows its running task; the node knows just its lease.
         leased = [x for x in self._clients.by_id.values() if x.lease_id]
-        self._queries.ask(leased, "running", {}, REPLY_MS, on_replies)
-        if query.arguments.get("gcs", True):
+        self._queries.ask(leased, GetRunning(), REPLY_MS, on_replies)
+        if query.arguments.gcs:
             self._far.survey(lambda suspects: read_tables(self._gcs, _TABLES, partial(on_tables, suspects)))
         else:
             on_tables((), {}, {})
 
-    def on_peers(self, query: Query) -> None:
-        """Replies with what this node knows about the others beyond their GCS records."""
-
+    def on_peers(self, query: Query[GetPeers]) -> None:
         @query.later
         def reply(suspects: Collection[bytes]) -> None:
             avoided = {node_id.hex(): why for node_id, why in self._demand.avoided.items()}
@@ -141,7 +139,7 @@ class StateQueries:
         self._far.survey(reply)
 
 
-def on_stop(stop: Callable[[str], None], query: Query) -> None:
+def on_stop(stop: Callable[[str], None], query: Query[StopNode]) -> None:
     query.reply({"stopping": True, "pid": system.getpid()})
     query.link.flush()
     stop("a CLI client asked this node to stop")

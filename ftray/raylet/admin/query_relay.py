@@ -9,33 +9,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-import msgspec
-
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.node_queries import Relay
 from ftray.wire.reactor import Link, Reactor
 
 TIMEOUT_MAX_S = 600.0
 
 
-class Request(msgspec.Struct):
-    endpoint: str
-    what: str
-    arguments: dict[str, object]
-    timeout_s: float
-    connect_timeout_s: float
-
-
-class NodeQuery:
+class OutgoingQuery:
     """Handles the link to the other node. `done` gets the error, its code and the payload. Raises OSError."""
 
-    def __init__(self, reactor: Reactor, request: Request, done: Callable[[str, str, bytes], None]) -> None:
+    def __init__(self, reactor: Reactor, request: Relay, done: Callable[[str, str, bytes], None]) -> None:
         self._done: Callable[[str, str, bytes], None] | None = done
         self._link = reactor.connect(request.endpoint, ROLE_TOOL, self, self._on_open)
-        self._link.send(ToolQuery(1, request.what, request.arguments))
+        self._link.send(ToolQuery(1, request.relayed, request.arguments))
         self._timers = [
             reactor.call_later(_bounded(request.timeout_s) * 1000, partial(self._on_timeout, request.timeout_s)),
             reactor.call_later(
@@ -74,15 +65,12 @@ class QueryRelay:
         self._reactor = reactor
         self._info = info
         self._peers = peers
-        self._pending: dict[NodeQuery, Link] = {}
+        self._pending: dict[OutgoingQuery, Link] = {}
 
-    def on_query(self, query: Query) -> None:
+    def on_query(self, query: Query[Relay]) -> None:
         """Raises ValueError for bad arguments."""
-        try:
-            request = msgspec.convert(query.arguments, Request)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"invalid query to relay: {error}") from None
-        if request.what == "relay":
+        request = query.arguments
+        if request.relayed == Relay.what:
             raise ValueError("a query is relayed only once")
         endpoint = request.endpoint
         if endpoint != self._info.address and all(peer.address != endpoint for peer in self._peers.alive.values()):
@@ -93,7 +81,7 @@ class QueryRelay:
             query.link.send(ToolReply(query.request, error, code), payload)
 
         try:
-            relayed = NodeQuery(self._reactor, request, done)
+            relayed = OutgoingQuery(self._reactor, request, done)
         except OSError as error:
             query.fail(f"cannot connect: {error}")
         else:

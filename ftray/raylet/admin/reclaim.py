@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.processes import Processes
+from ftray.wire.process_queries import ReleaseIdleLeases
 from ftray.wire.reactor import Reactor
 
 OWNERS_WAIT_MS = 200.0
@@ -52,7 +53,7 @@ class Reclaimer:
             else:
                 done()
 
-        self._queries.ask(clients, "settle", {}, OWNERS_WAIT_MS, lambda replies: poll())
+        self._queries.ask(clients, ReleaseIdleLeases(), OWNERS_WAIT_MS, lambda replies: poll())
 
     def _is_releasing(self) -> bool:
         """Whether a worker with resources is exiting, or is being granted to an owner that will return it."""

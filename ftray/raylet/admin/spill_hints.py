@@ -6,23 +6,33 @@ are told each time that a part of the store's capacity has gone to disk, so a st
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 
-import msgspec
-
 from ftray.raylet.admin.driver_notices import DriverNotices
-from ftray.raylet.admin.node_calls import Done, NodeCalls
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
+from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.objects.store_service import StoreService
-from ftray.waits.notices import SPILLED_QUERY, Notice, Spilled
+from ftray.waits.notices import Notice, Spilled
+from ftray.wire.queries import NodeQuery
 
 BATCH_SHARE = 0.25
 BATCH_OBJECTS_MAX = 10_000
 OWNERS_MAX = 4
 """Of each batch, only the owners with the most bytes are told."""
 REPLY_MS = 60_000.0
+NOTICE_KIND = "spilled"
+
+
+class SpilledForOwner(NodeQuery[dict[str, str]]):
+    """Passes the fields of `Spilled` to the node of the objects' owner. The answer is empty."""
+
+    what = "spilled"
+    owner: bytes
+    object_ids: list[bytes]
+    node_id: bytes
+    capacity_bytes: int
 
 
 class SpillHints:
@@ -45,7 +55,7 @@ class SpillHints:
         """The sizes of the spilled objects, by owner."""
         self._batch_bytes = 0
         self._batch_objects = 0
-        calls.serve(SPILLED_QUERY, Spilled, self._tell_owner)
+        calls.serve(SpilledForOwner, self._tell_owner)
 
     def on_spilled(self, object_id: bytes, size_bytes: int) -> None:
         owner = self._store.table.owner_of_primary(object_id)
@@ -63,17 +73,21 @@ class SpillHints:
         self._batch = {}
         self._batch_bytes = self._batch_objects = 0
         for owner, sizes in largest:
-            spilled = Spilled(owner, list(sizes), self._node_id, capacity_bytes)
-            self._calls.call(self._store.home_of(owner) or self._node_id, SPILLED_QUERY, spilled)
+            spilled = SpilledForOwner(owner, list(sizes), self._node_id, capacity_bytes)
+            self._calls.call(self._store.home_of(owner) or self._node_id, spilled)
 
-    def _tell_owner(self, spilled: Spilled, done: Done) -> None:
+    def _tell_owner(self, spilled: SpilledForOwner, done: Callable[[dict[str, str]], None]) -> None:
         owner = self._clients.by_id.get(spilled.owner)
         if owner is not None and owner.explains_waits:
             on_replies = partial(self._on_replies, owner.job_id)
-            self._queries.ask([owner], SPILLED_QUERY, msgspec.to_builtins(spilled), REPLY_MS, on_replies)
-        done(b"{}")
+            query = Spilled(spilled.owner, spilled.object_ids, spilled.node_id, spilled.capacity_bytes)
+            self._queries.ask([owner], query, REPLY_MS, on_replies)
+        done({})
 
-    def _on_replies(self, job_id: bytes, replies: list[Reply]) -> None:
-        with suppress(msgspec.DecodeError):
-            if hint := msgspec.json.decode(replies[0].payload or b"", type=dict[str, str]).get("hint"):
-                self._notices.send(job_id, Notice(hint, SPILLED_QUERY, [SPILLED_QUERY]))
+    def _on_replies(self, job_id: bytes, replies: list[Reply[dict[str, str]]]) -> None:
+        try:
+            hint = (replies[0].answer or {}).get("hint")
+        except ValueError:
+            return
+        if hint:
+            self._notices.send(job_id, Notice(hint, NOTICE_KIND, [NOTICE_KIND]))

@@ -11,6 +11,7 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.node_messages import NodeLoad
+from ftray.wire.node_queries import GetStoreSizes
 
 REPLY_MS = 5_000.0
 """Long enough for a busy node: askers size their work by the reply, and ask each node only once."""
@@ -28,13 +29,10 @@ class StoreSizes:
         if message.store_bytes is not None:
             self._reported[node_id] = message.store_bytes
 
-    def on_query(self, query: Query) -> None:
-        """Replies with the last figures of each live node, after requesting new ones from the nodes in `ask`."""
-        ask = query.argument("ask", list[str], [])
-
+    def on_query(self, query: Query[GetStoreSizes]) -> None:
         def reply() -> None:
             self._reported = {node_id: sizes for node_id, sizes in self._reported.items() if node_id in self._alive}
             stores = {**self._reported, self._node_id: self._store.capacity_and_free()}
-            query.reply({"stores": {node_id.hex(): sizes for node_id, sizes in stores.items()}})
+            query.reply({"stores": {node_id.hex(): list(sizes) for node_id, sizes in stores.items()}})
 
-        self._loads.request([x for x in map(bytes.fromhex, ask) if x in self._alive], reply, REPLY_MS)
+        self._loads.request([x for x in map(bytes.fromhex, query.arguments.ask) if x in self._alive], reply, REPLY_MS)

@@ -6,18 +6,21 @@ Role: shell, under the reactor's lock.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import cast
 
 import msgspec
 
 from ftray.raylet.admin.task_store import TaskStore
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.job_costs import JobCosts
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.wire.messages import ReportTasks
+from ftray.wire.node_queries import ListAttempts, ListTasks, NodeTasks, OwnerTasks
+from ftray.wire.process_queries import ListOwnedTasks
 from ftray.wire.router import Router, decode_payload
-from ftray.wire.task_reports import TaskQuery, TaskReport, count_rows
+from ftray.wire.task_reports import ProcessTasks, TaskReport, count_rows
 
 REPLY_MS = 1_500.0
 COLLECT_MS = 100.0
@@ -46,41 +49,40 @@ class TaskQueries:
         self.store.on_report(client.worker_id, report)
         self._costs.on_report(client.job_id, report)
 
-    def on_tasks(self, query: Query) -> None:
-        """With the argument `job_id`, the counts of ended tasks are that job's. Raises ValueError."""
-        selected = TaskQuery.of(query.arguments)
-        job_id = str(query.arguments.get("job_id", ""))
+    def on_tasks(self, query: Query[ListTasks]) -> None:
+        asked = query.arguments
+        asked.check()
         clients = dict(self._clients.by_id)
 
         @query.later
-        def reply(replies: list[Reply]) -> None:
-            rows, total = self.store.select(selected)
+        def reply(replies: list[Reply[ProcessTasks]]) -> None:
+            rows, total = self.store.select(asked)
             answered = {each.worker_id for each in replies if each.payload is not None}
             processes = [
-                {
-                    **each.describe(self._actors.in_worker(each.worker_id) is not None),
-                    "job_id": clients[each.worker_id].job_id.hex(),
-                    "answer": None if each.payload is None else msgspec.Raw(each.payload),
-                }
+                self._owner_tasks(each, clients[each.worker_id])
                 for each in replies
                 if each.worker_id in self._clients.by_id or each.payload is not None
             ]
-            counts = count_rows(self.store.counts(job_id, without=answered))
-            answer = {"processes": processes, "rows": rows, "total": total, "counts": counts}
-            query.reply_encoded(msgspec.json.encode(answer))
+            counts = count_rows(self.store.counts(asked.job_id, without=answered))
+            query.reply(NodeTasks(processes, rows, total, counts))
 
-        self._queries.ask(clients.values(), "tasks", query.arguments, REPLY_MS, reply)
+        self._queries.ask(clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply)
 
-    def on_attempts(self, query: Query) -> None:
-        """Raises ValueError."""
-        query.reply_encoded(msgspec.json.encode(self.store.attempts(query.argument("task_id", str))))
+    def _owner_tasks(self, reply: Reply[ProcessTasks], client: Client) -> OwnerTasks:
+        # The answer may be large, so it is copied into the node's own without being decoded.
+        answer = None if reply.payload is None else cast(ProcessTasks, msgspec.Raw(reply.payload))
+        is_actor = self._actors.in_worker(reply.worker_id) is not None
+        return OwnerTasks(**reply.describe(is_actor), job_id=client.job_id.hex(), answer=answer)
+
+    def on_attempts(self, query: Query[ListAttempts]) -> None:
+        query.reply(self.store.attempts(query.arguments.task_id))
 
     def collect(self, job_id: bytes, then: Callable[[bytes], None]) -> None:
         """Gets the last reports of the workers that have submitted tasks for a job, before `then` kills them."""
         owners = [x for x in self._clients.by_id.values() if x.job_id == job_id and x.class_names and not x.driver]
 
-        def on_collected(replies: list[Reply]) -> None:
+        def on_collected(replies: list[Reply[ProcessTasks]]) -> None:
             self._costs.write(job_id)
             then(job_id)
 
-        self._queries.ask(owners, "tasks", {}, COLLECT_MS, on_collected)
+        self._queries.ask(owners, ListOwnedTasks(), COLLECT_MS, on_collected)

@@ -8,20 +8,26 @@ from __future__ import annotations
 import json
 from collections import deque
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
 
 from ftray import system
 from ftray.raylet.admin.task_store import TaskStore
-from ftray.raylet.admin.worker_queries import BUSY, Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
 from ftray.wire.messages import ReportTimeline
+from ftray.wire.node_queries import GetTaskStream
+from ftray.wire.process_queries import ListSpans
 from ftray.wire.router import Router, decode_payload
 from ftray.wire.task_reports import AttemptRow, TaskRow
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import EndedWorkers, Spans
+    from ftray.wire.task_stream import NodeStream
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
@@ -76,32 +82,31 @@ class Timeline:
         self._pauses.extend((client.pid, span) for span in self._reported.pop(client, ()))
         self._exits.append({"time_us": int(system.wall_time() * 1e6), "pid": client.pid, "what": activity})
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> EndedWorkers:
         left = list(map(json.loads, self._events))
         now_us = int(system.wall_time() * 1e6)
         return {"left": left, "ended": list(self._exits), "now_us": now_us, "node_pid": system.getpid()}
 
-    def on_stream(self, query: Query) -> None:
-        """Replies with a `NodeStream` of the last `window_s`. Raises ValueError."""
-        since_s = system.wall_time() - query.argument("window_s", float)
+    def on_stream(self, query: Query[GetTaskStream]) -> None:
+        since_s = system.wall_time() - query.arguments.window_s
 
         @query.later
-        def on_replies(replies: list[Reply]) -> None:
+        def on_replies(replies: list[Reply[Spans]]) -> None:
             work = partial(self._stream, since_s, replies, list(self._pauses), *self._tasks.snapshot())
-            self._services.start(query.reply_from_thread, self._services, self._merging, work)
+            query.reply_from_thread(self._services, self._merging, work)
 
         workers = [client for client in self._clients.by_id.values() if not client.driver and client.job_id]
-        self._queries.ask(workers, "spans", {"since_s": since_s}, REPLY_MS, on_replies)
+        self._queries.ask(workers, ListSpans(since_s), REPLY_MS, on_replies)
 
     def _stream(
         self,
         since_s: float,
-        replies: list[Reply],
+        replies: list[Reply[Spans]],
         pauses: list[tuple[int, _Span]],
         finished: list[bytes],
         failed: list[TaskRow],
         attempts: list[AttemptRow],
-    ) -> Any:
+    ) -> NodeStream:
         from ftray.wire.task_stream import NodeStream, Stream  # Few nodes need it.
 
         stream = Stream(since_s)
@@ -109,8 +114,9 @@ class Timeline:
         stream.add_failed(failed)
         stream.add_attempts(attempts)
         for reply in replies:
-            pauses += [(reply.pid, span) for span in (reply.answer or {}).get("spans", ())]
+            if (answer := reply.answer) is not None:
+                pauses += [(reply.pid, span) for span in answer.get("spans", ())]
         for pid, (kind, start_s, end_s, name, task_id) in pauses:
             stream.add((self._node_id, pid, kind), start_s, end_s, name, task_id)
         silent = [f"worker {each.pid}: {each.error}" for each in replies if each.error == BUSY]
-        return msgspec.to_builtins(NodeStream(stream.merge(), silent))
+        return NodeStream(stream.merge(), silent)

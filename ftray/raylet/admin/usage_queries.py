@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 import trio
 
 from ftray import system
@@ -20,30 +19,20 @@ from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.admin.usage_ledger import UsageLedger, Used
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
-from ftray.wire.filters import LIMIT_MAX
+from ftray.wire.node_queries import GetProcessUsage
+from ftray.wire.process_queries import ReportTaskUsage
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import LoneTask, ProcessUsage
 
 REPLY_MS = 300.0
 WINDOW_MIN_S, WINDOW_MAX_S = 0.25, 12.0
 """The span of a CPU rate. The kernel counts in ticks of 10 ms, and the dashboard polls at least every 10 s."""
-
-
-class _Request(msgspec.Struct):
-    job_ids: list[str] = []
-    kind: str = ""
-    ids: list[str] | None = None
-    """Only the processes with these worker ids."""
-    task_ids: list[str] = []
-    """The ended tasks to look up."""
-    reporters: list[str] = []
-    """The workers that have run those."""
-    limit: Annotated[int, msgspec.Meta(ge=0, le=LIMIT_MAX)] = 0
-    sort: Literal["cpu_percent", "private_memory_bytes"] = "private_memory_bytes"
-    functions: bool = False
 
 
 class _Rate(NamedTuple):
@@ -76,12 +65,8 @@ class UsageQueries:
         self._sample = sample
         self._rates: dict[Client, _Rate] = {}
 
-    def on_query(self, query: Query) -> None:
-        """Raises ValueError for bad arguments."""
-        try:
-            request = msgspec.convert(query.arguments, _Request)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"invalid query for usage: {error}") from None
+    def on_query(self, query: Query[GetProcessUsage]) -> None:
+        request = query.arguments
         jobs = frozenset(map(bytes.fromhex, request.job_ids))
         ids = frozenset(map(bytes.fromhex, request.ids or ()))
         clients = [
@@ -94,8 +79,8 @@ class UsageQueries:
         ]
         reporters = filter(None, map(self._clients.by_id.get, map(bytes.fromhex, request.reporters)))
         workers = [client for client in dict.fromkeys((*clients, *reporters)) if client.job_id and not client.driver]
-        answer = partial(self._services.start, self._answer, query, request, jobs, clients)
-        self._queries.ask(workers, "usage", {}, REPLY_MS, answer)
+        answer = partial(self._services.start, self._answer, query, jobs, clients)
+        self._queries.ask(workers, ReportTaskUsage(), REPLY_MS, answer)
 
     def _actor_id(self, client: Client) -> bytes:
         actor = self._actors.in_worker(client.worker_id)
@@ -105,19 +90,27 @@ class UsageQueries:
         return "driver" if client.driver else "actor" if self._actor_id(client) else "worker"
 
     async def _answer(
-        self, query: Query, request: _Request, jobs: frozenset[bytes], clients: list[Client], replies: list[Reply]
+        self,
+        query: Query[GetProcessUsage],
+        jobs: frozenset[bytes],
+        clients: list[Client],
+        replies: list[Reply[LoneTask]],
     ) -> None:
-        async def measure() -> dict[str, Any]:
+        async def measure() -> ProcessUsage:
             try:
-                return await self._measure(request, jobs, clients, {each.worker_id: each for each in replies})
+                return await self._measure(query.arguments, jobs, clients, {each.worker_id: each for each in replies})
             except OSError as error:
                 raise ValueError(f"the node cannot read its processes' usage: {error}") from None
 
         await query.reply_from_task(self._services, measure())
 
     async def _measure(
-        self, request: _Request, jobs: frozenset[bytes], clients: list[Client], replies: dict[bytes, Reply]
-    ) -> dict[str, Any]:
+        self,
+        request: GetProcessUsage,
+        jobs: frozenset[bytes],
+        clients: list[Client],
+        replies: dict[bytes, Reply[LoneTask]],
+    ) -> ProcessUsage:
         self._memory.find_subprocesses()
         if request.limit:
             await self._prepare_rates(clients)
@@ -148,7 +141,7 @@ class UsageQueries:
             "tasks": {task_id: used for task_id, used in tasks.items() if used is not None},
         }
 
-    def _running(self, client: Client, reply: Reply | None) -> tuple[str, str]:
+    def _running(self, client: Client, reply: Reply[LoneTask] | None) -> tuple[str, str]:
         """The function and id of the task that runs alone in a worker. A silent one probably holds the GIL in it."""
         if reply is None:
             return "", ""

@@ -22,6 +22,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
+from ftray.wire.node_queries import GetUtilization
 
 RATE_WINDOW_S = 0.5
 """The kernel's counters are too coarse for a shorter measurement."""
@@ -118,11 +119,9 @@ class Utilization:
         found = list(islice(self._samples, start - dropped, start - dropped + limit))
         return b"".join(found), start + len(found)
 
-    def on_query(self, query: Query) -> None:
-        """Replies with the samples of the last `window_s`, and a new one. With `stride`, they are packed, and only each
-        such sample is sent."""
-        window_s = query.argument("window_s", float)
-        stride = query.argument("stride", int, 0)
+    def on_query(self, query: Query[GetUtilization]) -> None:
+        window_s = query.arguments.window_s
+        stride = query.arguments.stride
         now = self.current()
         samples = [each for each in self._samples if PACKED.unpack(each)[0] > now.time_s - window_s]
         samples.append(PACKED.pack(*now))

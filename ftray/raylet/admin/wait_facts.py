@@ -5,21 +5,19 @@ Role: shell, under the reactor's lock. A process that does not answer in time is
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
-import msgspec
-
 from ftray.ids import plain_resource
-from ftray.raylet.admin.node_calls import Done
-from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors, HostedActor
 from ftray.raylet.leasing.leases import Leases
 from ftray.scheduling.bundles import BundleToken
 from ftray.scheduling.leases import LeaseRow
-from ftray.waits.facts import FACTS_QUERY, FactsWanted, Holder, NodeFacts, Process, ProcessFacts, ResourceFacts
+from ftray.waits.facts import FactsWanted, Holder, NodeFacts, Process, ProcessFacts, ProcessFactsWanted, ResourceFacts
 
 REPLY_MS = 250.0
 
@@ -41,29 +39,30 @@ class LocalFacts:
         self._usage = usage
         self._queries = queries
 
-    def gather(self, wanted: FactsWanted, done: Done) -> None:
+    def gather(self, wanted: FactsWanted, done: Callable[[NodeFacts], None]) -> None:
         facts = NodeFacts(resources=self._resources() if wanted.resources else None)
         clients = [
             client
             for client in self._clients.by_id.values()
             if client.explains_waits and (wanted.everyone or client.worker_id.hex() in wanted.processes)
         ]
-        replies: list[Reply] = []
+        replies: list[Reply[ProcessFacts]] = []
 
-        def on_replies(more: list[Reply]) -> None:
+        def on_replies(more: list[Reply[ProcessFacts]]) -> None:
             replies.extend(more)
             if len(replies) == len(clients):
                 for reply in sorted(replies, key=lambda each: each.pid):
-                    with suppress(msgspec.DecodeError):
-                        facts.processes.append(msgspec.json.decode(reply.payload or b"", type=ProcessFacts))
-                done(msgspec.json.encode(facts))
+                    with suppress(ValueError):
+                        if (answer := reply.answer) is not None:
+                            facts.processes.append(answer)
+                done(facts)
 
         if not clients:
             on_replies([])
         for client in clients:
             task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
-            arguments = {"task_ids": task_ids, "samples": wanted.everyone and not task_ids}
-            self._queries.ask([client], FACTS_QUERY, arguments, REPLY_MS, on_replies)
+            query = ProcessFactsWanted(task_ids, samples=wanted.everyone and not task_ids)
+            self._queries.ask([client], query, REPLY_MS, on_replies)
 
     def _resources(self) -> ResourceFacts:
         scheduler = self._leases.scheduler

@@ -9,18 +9,15 @@ checks for deadlocks run one at a time, each for several workers.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from itertools import islice
-
-import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Record, Table
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Client
-from ftray.waits.facts import FACTS_QUERY, NodeFacts, Process, Work
+from ftray.waits.facts import NodeFacts, Process, Work
 from ftray.waits.notices import Notice
 from ftray.waits.survey import Survey
 from ftray.wire.wait_messages import CheckForDeadlock, ExplainWaits, WaitsExplained
@@ -59,7 +56,7 @@ class _Run:
             if needs is not None and not is_last:
                 self._unanswered = len(needs.nodes) + len(needs.records)
                 for node_id, wanted in needs.nodes.items():
-                    self._calls.call(node_id, FACTS_QUERY, wanted, partial(self._on_facts, node_id))
+                    self._calls.call(node_id, wanted, partial(self._on_facts, node_id))
                 for table, key in needs.records:
                     self._read(table, key)
                 return
@@ -87,9 +84,9 @@ class _Run:
         self._survey.snapshot.add_records(records)
         self._on_answer()
 
-    def _on_facts(self, node_id: bytes, answer: bytes) -> None:
-        with suppress(msgspec.DecodeError):
-            self._survey.snapshot.add_facts(node_id, msgspec.json.decode(answer, type=NodeFacts))
+    def _on_facts(self, node_id: bytes, facts: NodeFacts | None) -> None:
+        if facts is not None:
+            self._survey.snapshot.add_facts(node_id, facts)
         self._on_answer()
 
     def _on_answer(self) -> None:

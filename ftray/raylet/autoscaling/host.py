@@ -21,6 +21,7 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.wire.internal_errors import FailsAlone
+from ftray.wire.node_queries import GetAutoscalerStatus
 
 if TYPE_CHECKING:
     from ftray.raylet.autoscaling.provider_calls import CreateProvider
@@ -72,7 +73,7 @@ class AutoscalerHost(FailsAlone, GcsObserver):
         if await self._services.wait_until(lambda: results, STORE_WAIT_MS) and not results[0].ok:
             raise FtrayError(f"the GCS refused the configuration of the autoscaler: {results[0].message}")
 
-    def on_query(self, query: Query) -> None:
+    def on_query(self, query: Query[GetAutoscalerStatus]) -> None:
         if self._service is not None:
             query.reply(self._service.status())
         else:

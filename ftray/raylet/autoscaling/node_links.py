@@ -9,16 +9,16 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-import msgspec
-
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.ids import short
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.messages import Message, ToolReply
+from ftray.wire.node_queries import FollowUsage, StartDrain
 from ftray.wire.placement import SCALE_DOWN
+from ftray.wire.queries import tool_query
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.usage import Launchable, NodeUsage
 
@@ -37,13 +37,13 @@ class NodeLinks(FailsAlone):
         self._info = info
         self._on_changed = on_changed
         self.usage: dict[bytes, NodeUsage] = {}
-        self._query = ToolQuery(USAGE, "usage", {"node_types": []})
+        self._query = tool_query(USAGE, FollowUsage(()))
         self._endpoints: dict[bytes, str] = {}
         self._links: dict[bytes, Link] = {}
         self._nodes: dict[Link, bytes] = {}
 
     def announce(self, types: Sequence[Launchable]) -> None:
-        self._query = ToolQuery(USAGE, "usage", {"node_types": msgspec.to_builtins(types)})
+        self._query = tool_query(USAGE, FollowUsage(tuple(types)))
         for link in self._links.values():
             link.send(self._query)
 
@@ -58,8 +58,7 @@ class NodeLinks(FailsAlone):
 
     def drain(self, node_id: bytes, reason: str, only_lossless: bool) -> None:
         if (link := self._links.get(node_id)) is not None:
-            arguments = {"deadline_s": DRAIN_DEADLINE_S, "reason": SCALE_DOWN + reason, "only_lossless": only_lossless}
-            link.send(ToolQuery(DRAIN, "drain", arguments))
+            link.send(tool_query(DRAIN, StartDrain(DRAIN_DEADLINE_S, SCALE_DOWN + reason, only_lossless)))
 
     def close(self) -> None:
         for node_id in list(self._endpoints):
@@ -92,7 +91,7 @@ class NodeLinks(FailsAlone):
             log.warning("node %s does not %s: %s", short(node_id), what, message.error)
         elif message.request == USAGE:
             try:
-                self.usage[node_id] = msgspec.msgpack.decode(payload, type=NodeUsage)
+                self.usage[node_id] = FollowUsage.decode_answer(bytes(payload))
             except ValueError as error:
                 raise ProtocolError(f"an invalid usage report: {error}") from None
             self._on_changed()

@@ -8,48 +8,39 @@ Sizes are rounded to powers of two, so that they rarely cause a report.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, Protocol
-
-import msgspec
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
 
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.memory.usage import process_bytes
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.wire.placement import LAUNCH_LABEL
+from ftray.wire.process_queries import GetIdleness
 from ftray.wire.usage import Resting
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import Idleness
 
 ANSWER_MS = 500.0
 
 
-class Reply(Protocol):
-    @property
-    def worker_id(self) -> bytes: ...
-    @property
-    def pid(self) -> int: ...
-    @property
-    def payload(self) -> bytes | None: ...
-
-
-Ask = Callable[[Collection[Client], str, dict[str, Any], float, Callable[[Sequence[Reply]], object]], None]
-"""`WorkerQueries.ask`, which is in a higher layer."""
-
-
-class _Idleness(msgspec.Struct):
+class _Idleness(NamedTuple):
     since_s: float | None = None
     lossless: bool = False
 
 
-def _idleness(payload: bytes | None) -> _Idleness:
+def _idleness(reply: Reply[Idleness]) -> _Idleness:
     """An actor that gives no valid answer counts as working."""
     try:
-        return msgspec.json.decode(payload or b"", type=_Idleness)
-    except (msgspec.MsgspecError, ValueError):
+        answer = reply.answer or {}
+    except ValueError:
         return _Idleness()
+    return _Idleness(answer.get("since_s"), answer.get("lossless", False))
 
 
 class RestingActors:
@@ -61,7 +52,7 @@ class RestingActors:
         actors: Actors,
         groups: PlacementGroups,
         memory: MemoryMonitor,
-        ask: Ask,
+        queries: WorkerQueries,
     ) -> None:
         self._info = info
         self._clients = clients
@@ -69,15 +60,15 @@ class RestingActors:
         self._actors = actors
         self._groups = groups
         self._memory = memory
-        self._ask = ask
+        self._queries = queries
         self._answers: dict[bytes, _Idleness] = {}
         """The last ones, by worker."""
         self._resting: Resting | None = None
 
     def ask(self, then: Callable[[], None]) -> None:
-        def on_replies(replies: Sequence[Reply]) -> None:
+        def on_replies(replies: list[Reply[Idleness]]) -> None:
             before = self._answers
-            now = {each.worker_id: _idleness(each.payload) for each in replies}
+            now = {each.worker_id: _idleness(each) for each in replies}
             self._answers = now
             self._resting = None
             if now and now == before and all(each.since_s is not None for each in now.values()):
@@ -88,7 +79,7 @@ class RestingActors:
                 self._resting = Resting(all(each.lossless for each in now.values()), 1 << size.bit_length())
             then()
 
-        self._ask(self._only_actors(), "idle", {}, ANSWER_MS, on_replies)
+        self._queries.ask(self._only_actors(), GetIdleness(), ANSWER_MS, on_replies)
 
     def report(self) -> Resting | None:
         if self._resting is None or {each.worker_id for each in self._only_actors()} != self._answers.keys():

@@ -6,8 +6,6 @@ answered again after each change. Without such a query, nothing is measured or s
 
 from __future__ import annotations
 
-import msgspec
-
 from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
@@ -16,6 +14,7 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.wire.node_queries import FollowUsage
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.usage import Launchable, NodeUsage
 
@@ -39,7 +38,7 @@ class UsageReports:
         self._actors = actors
         self._groups = groups
         self._demand = demand
-        self._queries: dict[Link, Query] = {}
+        self._queries: dict[Link, Query[FollowUsage]] = {}
         """A deposed leader's may stay for a while."""
         self._sent: NodeUsage | None = None
         self._worked = False
@@ -47,8 +46,8 @@ class UsageReports:
         self.launchable: tuple[Launchable, ...] = ()
         """The node types of the cluster's autoscaler."""
 
-    def on_query(self, query: Query) -> None:
-        types = msgspec.convert(query.arguments.get("node_types"), tuple[Launchable, ...])
+    def on_query(self, query: Query[FollowUsage]) -> None:
+        types = query.arguments.node_types
         self._demand.set_launchable(types)
         self.launchable = types
         self._queries[query.link] = query
@@ -91,6 +90,6 @@ class UsageReports:
             self._send_soon(BATCH_MS)
         self._worked = False
         if usage != self._sent:
-            self._sent, payload = usage, msgspec.msgpack.encode(usage)
+            self._sent = usage
             for query in self._queries.values():
-                query.reply_encoded(payload)
+                query.reply(usage)

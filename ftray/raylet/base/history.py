@@ -21,6 +21,7 @@ from ftray.history.events import COUNTED, LOST, RELEASED, Event, node_fault
 from ftray.history.storage import decode_batch, encode_batch, key_of
 from ftray.ids import short
 from ftray.raylet.base.query_server import Query
+from ftray.wire.node_queries import AddToHistory
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -70,9 +71,8 @@ class HistoryWriter:
                 ids = self._gcs.node_id, worker_id, job_id
                 self.record(Event(system.wall_time(), _RELEASES[subject], "", fault, *ids, count=count))
 
-    def on_query(self, query: Query) -> None:
-        """The same from a driver that has left its session."""
-        self.on_batch(query.argument("batch", bytes))
+    def on_query(self, query: Query[AddToHistory]) -> None:
+        self.on_batch(query.arguments.batch)
         query.reply(None)
 
     def on_fenced(self, incarnation: int) -> None:

@@ -17,6 +17,7 @@ from ftray.gcs.state.tables import KvRecord, Record, Result, Table, kv_key
 from ftray.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
 from ftray.history.storage import VERSION
 from ftray.raylet.base.query_server import Query
+from ftray.wire.node_queries import GetJobCost
 from ftray.wire.reactor import Reactor
 from ftray.wire.task_reports import TaskReport
 
@@ -62,9 +63,8 @@ class JobCosts:
             self._in_flight += 1
             self._gcs.command(KvPut(HISTORY, entry[0], encode_account(entry[1])), self._on_written)
 
-    def on_query(self, query: Query) -> None:
-        """Answers a driver that leaves with the stored cost of its job. Raises ValueError."""
-        job_id = bytes.fromhex(query.argument("job_id", str))
+    def on_query(self, query: Query[GetJobCost]) -> None:
+        job_id = bytes.fromhex(query.arguments.job_id)
 
         @query.later
         def reply(records: Mapping[bytes, Record]) -> None:

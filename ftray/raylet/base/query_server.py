@@ -1,48 +1,38 @@
-"""Serves the links of CLI clients. Each `ToolQuery` gets one `ToolReply`, with JSON or an error.
+"""Serves the links of CLI clients. Each `ToolQuery` gets one `ToolReply`, with an answer or an error.
 
-Rule: an internal error in a query that only reads fails that query, and not the node.
+Rules: a handler gets only arguments that fit their declaration (`wire/node_queries.py`). An internal error in a query
+that only reads fails that query, and not the node.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, NamedTuple, TypeVar
-
-import msgspec
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ftray.exceptions import ProtocolError
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
 from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Link
 from ftray.wire.threads import NoThreadError
 
-T = TypeVar("T")
+A = TypeVar("A")
+Q = TypeVar("Q", bound=NodeQuery[Any])
+Q_co = TypeVar("Q_co", bound=NodeQuery[Any], covariant=True)
 
-CHANGING = frozenset(("drain", "drain_watch", "drain_deadline", "record_history", "replicate", "stop", "usage"))
-"""The queries that change the node's tables."""
 
+class Query(NamedTuple, Generic[Q_co]):
+    """A query that has arrived, and the way to its sender."""
 
-class Query(NamedTuple):
     link: Link
     request: int
-    arguments: dict[str, Any]
+    arguments: Q_co
 
-    def argument(self, name: str, kind: type[T], default: T | None = None) -> T:
-        """Raises ValueError if it has another type, or is missing and has no default."""
-        try:
-            return msgspec.convert(self.arguments.get(name, default), kind)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"invalid argument {name}: {error}") from None
-
-    def reply(self, answer: Any) -> None:
-        self.reply_encoded(json.dumps(answer).encode())
-
-    def reply_encoded(self, payload: bytes) -> None:
-        self.link.send(ToolReply(self.request), payload)
+    def reply(self: Query[NodeQuery[A]], answer: A) -> None:
+        self.link.send(ToolReply(self.request), self.arguments.encode_answer(answer))
 
     def fail(self, error: str) -> None:
         self.link.send(ToolReply(self.request, error))
@@ -59,11 +49,11 @@ class Query(NamedTuple):
             self.fail(f"the node has had an internal error, see its log: {error!r:.300}")
 
     def later(self, step: Callable[..., object]) -> Callable[..., Any]:
-        """Makes a callback of a further step, which is `reading`."""
+        """Wraps a later step of this query in `reading`."""
         return lambda *arguments: self.reading()(step)(*arguments)
 
-    async def reply_from_task(self, services: Services, work: Awaitable[Any]) -> None:
-        """Replies with the result of `work`, which is `reading` but runs without the lock."""
+    async def reply_from_task(self: Query[NodeQuery[A]], services: Services, work: Awaitable[A]) -> None:
+        """Replies with the result of `work`, which runs without the lock. An error in it fails only this query."""
         try:
             answer = await work
         except Exception:
@@ -71,12 +61,25 @@ class Query(NamedTuple):
                 raise
         else:
             with services.locked(), self.reading():
-                self.reply_encoded(msgspec.json.encode(answer))
+                self.reply(answer)
 
-    async def reply_from_thread(
-        self, services: Services, turn: AbstractAsyncContextManager[Any], work: Callable[[], Any], context: str = ""
+    def reply_from_thread(
+        self: Query[NodeQuery[A]],
+        services: Services,
+        turn: AbstractAsyncContextManager[Any],
+        work: Callable[[], A],
+        context: str = "",
     ) -> None:
         """Replies with the result of blocking work, done while `turn` is held. `context` precedes its error."""
+        services.start(self._reply_from_thread, services, turn, work, context)
+
+    async def _reply_from_thread(
+        self: Query[NodeQuery[A]],
+        services: Services,
+        turn: AbstractAsyncContextManager[Any],
+        work: Callable[[], A],
+        context: str,
+    ) -> None:
         try:
             async with turn:
                 answer = await services.in_thread(work)
@@ -92,26 +95,25 @@ class Query(NamedTuple):
 
 
 class QueryServer:
-    """`handlers` has one for each query name. It replies at once or later, or raises ValueError for bad arguments."""
-
-    def __init__(self, handlers: dict[str, Callable[[Query], None]]) -> None:
-        self._handlers = handlers
+    def __init__(self) -> None:
+        self._handlers: dict[str, tuple[type[NodeQuery[Any]], Callable[[Query[Any]], None]]] = {}
         self.on_disconnected: Event[[Link]] = Event()
 
-    def register(self, what: str, handler: Callable[[Query], None]) -> None:
-        self._handlers[what] = handler
+    def register(self, kind: type[Q], handler: Callable[[Query[Q]], None]) -> None:
+        """The handler replies at once or later, or raises ValueError to refuse the query."""
+        self._handlers[kind.what] = kind, handler
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a raylet does not accept {type(message).__name__} from a CLI client")
-        query = Query(link, message.request, message.arguments)
         try:
-            if message.what not in self._handlers:
+            if message.what not in self._handlers:  # Other releases read this text (`wire/releases.py`).
                 raise ValueError(f"unknown query {message.what!r}: use one of {', '.join(self._handlers)}")
-            handler = self._handlers[message.what]
-            (handler if message.what in CHANGING else query.later(handler))(query)
+            kind, handler = self._handlers[message.what]
+            query = Query(link, message.request, kind.parse(message.arguments))
+            (handler if kind.changes_node else query.later(handler))(query)
         except ValueError as error:
-            query.fail(str(error))
+            link.send(ToolReply(message.request, str(error)))
 
     def on_closed(self, link: Link, reason: str) -> None:
         self.on_disconnected.emit(link)

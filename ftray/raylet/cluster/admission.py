@@ -20,9 +20,11 @@ from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
 from ftray.wire.handshake import ROLE_TOOL, python_mismatch
-from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.messages import Message, ToolReply
+from ftray.wire.node_queries import GetRelease
+from ftray.wire.queries import tool_query
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.releases import RELEASE_QUERY, is_older_than_previous, too_old
+from ftray.wire.releases import is_older_than_previous, too_old
 from ftray.wire.resolver import NAMES
 
 HEADS_ANSWER_MS = 5_000.0
@@ -60,7 +62,7 @@ class VersionCheck:
         if mismatch := python_mismatch("this node", self._member(link), link.python_minor):
             self._on_mismatch(link, mismatch)
         else:
-            link.send(ToolQuery(1, RELEASE_QUERY))
+            link.send(tool_query(1, GetRelease()))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if isinstance(message, ToolReply) and is_older_than_previous(message.error):

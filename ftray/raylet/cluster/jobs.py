@@ -30,6 +30,7 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import RegisterClient
+from ftray.wire.node_queries import StopJobs
 from ftray.wire.reactor import Reactor, Timer
 
 
@@ -135,17 +136,16 @@ class Jobs:
                 self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), lambda result: None)
             self.end(driver.job_id)
 
-    def on_stop_query(self, query: Query) -> None:
-        """Gives the workers of these jobs their grace time. With `drivers`, also stops those that are connected here;
-        with `submitted`, their supervisor does. Raises ValueError."""
-        job_ids = [bytes.fromhex(each) for each in query.argument("job_ids", list[str])]
-        grace_ms = submissions.check_grace(query.argument("grace_s", float)) * 1000
+    def on_stop_query(self, query: Query[StopJobs]) -> None:
+        """Raises ValueError for a bad grace time, or a driver that this node may not signal."""
+        job_ids = [bytes.fromhex(each) for each in query.arguments.job_ids]
+        grace_ms = submissions.check_grace(query.arguments.grace_s) * 1000
         drivers = []
         for job in filter(None, map(self._clients.jobs.get, job_ids)):
             job.grace_ms = grace_ms
-            if query.argument("drivers", bool, False) and (driver := self._clients.by_id.get(job.driver_id)):
+            if query.arguments.drivers and (driver := self._clients.by_id.get(job.driver_id)):
                 drivers.append(driver)
-            elif query.argument("submitted", bool, False) and job.driver_id in self._clients.by_id:
+            elif query.arguments.submitted and job.driver_id in self._clients.by_id:
                 self._stopped.add(job.job_id)
         for driver in drivers:
             if not self._signal(driver, 0 if driver.job_id in self._stopped else signal.SIGTERM):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence, Set
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 import trio
@@ -29,7 +29,11 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.scheduling import draining as d
+from ftray.wire.node_queries import GetDrainDeadline, StartDrain, WatchDrain
 from ftray.wire.reactor import Link, Reactor
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import DrainState
 
 log = logging.getLogger("ftray.raylet")
 
@@ -96,7 +100,7 @@ class NodeDrain:
         self.progress = DrainProgress()
         self._planner: d.Drain | None = None
         self._wait_for_drivers = True
-        self._watchers: dict[Link, Query | None] = {}
+        self._watchers: dict[Link, Query[WatchDrain] | None] = {}
         """Watching CLI clients, each with its pending query, if any."""
 
     def is_needed(self) -> bool:
@@ -197,14 +201,11 @@ class NodeDrain:
 
     # --- the CLI -----------------------------------------------------------------------------------------------------
 
-    def on_drain_query(self, query: Query) -> None:
-        deadline_s = query.arguments.get("deadline_s")
-        reason = query.arguments.get("reason", "by request")
-        if not isinstance(deadline_s, int | float) or isinstance(deadline_s, bool) or not deadline_s >= 0:
-            raise ValueError(f"deadline_s must be a non-negative number of seconds, not {deadline_s!r}")
+    def on_drain_query(self, query: Query[StartDrain]) -> None:
+        asked = query.arguments
         again = self._status.draining
         if not again:
-            self._status.only_lossless = query.arguments.get("only_lossless") is True
+            self._status.only_lossless = asked.only_lossless
 
         def done(error: str) -> None:
             if error:
@@ -213,16 +214,14 @@ class NodeDrain:
                 self._watchers[query.link] = None
                 query.reply({**self._snapshot(), "again": again})
 
-        self.begin(str(reason), deadline_s * 1000.0, float("inf"), done)
+        self.begin(asked.reason, asked.deadline_s * 1000.0, float("inf"), done)
 
-    def on_deadline_query(self, query: Query) -> None:
-        """Replies with the time that running tasks have left, which is None without a drain or a deadline."""
+    def on_deadline_query(self, query: Query[GetDrainDeadline]) -> None:
         left_ms = self._status.task_deadline_ms - self._reactor.now_ms()
         reason = (self.progress.reason or "by request") if self._status.draining else ""
         query.reply({"left_ms": None if left_ms == float("inf") else left_ms, "reason": reason})
 
-    def on_watch_query(self, query: Query) -> None:
-        """A long poll for the drain's progress."""
+    def on_watch_query(self, query: Query[WatchDrain]) -> None:
         if not self._status.draining:
             raise ValueError("this node is not being drained")
         self._watchers[query.link] = query
@@ -231,15 +230,22 @@ class NodeDrain:
         else:
             self._reactor.call_later(WATCH_MS, partial(self._on_watch_timeout, query))
 
-    def _on_watch_timeout(self, query: Query) -> None:
+    def _on_watch_timeout(self, query: Query[WatchDrain]) -> None:
         if self._watchers.get(query.link) is query:
             self._reply_to_watchers()
 
     def on_watcher_gone(self, link: Link) -> None:
         self._watchers.pop(link, None)
 
-    def _snapshot(self) -> dict[str, Any]:
-        return msgspec.structs.asdict(self.progress)
+    def _snapshot(self) -> DrainState:
+        progress = self.progress
+        return {
+            "left": progress.left,
+            "lost": progress.lost,
+            "reason": progress.reason,
+            "staying": progress.staying,
+            "not_moved": progress.not_moved,
+        }
 
     def _reply_to_watchers(self) -> None:
         for link, query in self._watchers.items():

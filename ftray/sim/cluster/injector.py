@@ -51,7 +51,9 @@ from ftray.sim.kernel.processes import WAKE_MS, Machine, Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.kernel.sockets import Endpoint
 from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.messages import Message, ToolReply
+from ftray.wire.node_queries import StartDrain
+from ftray.wire.queries import tool_query
 from ftray.wire.reactor import Link, Reactor
 
 TIMEOUT_MARGIN_MS = 2_000.0
@@ -428,7 +430,7 @@ class Injector:
             link = reactor.connect(node.info.raylet_endpoint, ROLE_TOOL, answer, answer.on_open)
         except OSError:
             return
-        link.send(ToolQuery(1, "drain", {"deadline_s": deadline_s}))
+        link.send(tool_query(1, StartDrain(deadline_s)))
         while not answer.done:
             reactor.poll(min(reactor.next_timer_s(), 1.0))
         if answer.error:

@@ -6,9 +6,6 @@ Role: shell, under the runtime's lock.
 from __future__ import annotations
 
 import logging
-from typing import Any
-
-import msgspec
 
 from ftray import system
 from ftray.waits.notices import Notice, Spilled
@@ -19,15 +16,13 @@ from ftray.worker.runtime.waiting import GetWaiter
 log = logging.getLogger("ftray.worker")
 
 
-def on_notice(objects: ObjectAccess, arguments: dict[str, Any]) -> dict[str, Any]:
-    notice = msgspec.convert(arguments, Notice)
+def on_notice(objects: ObjectAccess, notice: Notice) -> dict[str, str]:
     if objects.watch.notices.is_new(notice, system.monotonic()):
         log.warning("%s", notice.text)
     return {}
 
 
-def on_spilled(objects: ObjectAccess, arguments: dict[str, Any]) -> dict[str, Any]:
-    spilled = msgspec.convert(arguments, Spilled)
+def on_spilled(objects: ObjectAccess, spilled: Spilled) -> dict[str, str]:
     objects.runtime.process_releases()
     # The generator is consumed only if a hint is due, since a `get` may wait for very many objects.
     awaited = (ref.binary() for each in list(objects.waits) if isinstance(each, GetWaiter) for ref in each.refs)

@@ -9,9 +9,9 @@ Rules: an answer is bounded (`limit`), largest or oldest first, with overall tot
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -20,7 +20,9 @@ from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.reference_audit import reasons
 from ftray.ownership.references import Entry
 from ftray.tasks.records import TaskRecord
-from ftray.wire.task_reports import TaskQuery
+from ftray.wire import process_queries as q
+from ftray.wire.queries import Handlers
+from ftray.wire.task_reports import ProcessTasks
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
 from ftray.worker.objects.access import ObjectAccess
@@ -31,19 +33,21 @@ from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 
-LIMIT = 1_000
+if TYPE_CHECKING:
+    from ftray.wire import query_answers as answers
+
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
 
 
 class TaskActivity(Protocol):
     """The tasks that a worker runs."""
 
-    def usage(self) -> dict[str, Any]: ...
+    def usage(self) -> answers.LoneTask: ...
     def running_name(self) -> str | None: ...
     def started_ms(self) -> dict[str, int]: ...
     def recent_events(self, limit: int) -> list[dict[str, Any]]: ...
     def spans(self, since_s: float) -> list[tuple[str, float, float, str, str]]: ...
-    def idleness(self) -> dict[str, Any]: ...
+    def idleness(self) -> answers.Idleness: ...
 
 
 class Introspector:
@@ -67,47 +71,56 @@ class Introspector:
         self._activity = activity
         self._raylet = raylet
 
-    def answer(self, query: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Answers a query. Raises ValueError for an unknown one."""
-        activity = self._activity
-        queries: dict[str, Callable[[int], dict[str, Any]]] = {
-            "references": lambda limit: self._references(
-                limit, arguments.get("prefix", ""), arguments.get("inline", True)
-            ),
-            "tasks": lambda limit: self._tasks(TaskQuery.of(arguments)),
-            "cancel": lambda limit: self._cancel(arguments),
-            "pending": self._pending,
-            "stack": lambda limit: {"threads": stacks.snapshot(limit)},
-            "events": lambda limit: {"events": [] if activity is None else activity.recent_events(limit)},
-            "spans": lambda limit: {"spans": [] if activity is None else activity.spans(arguments["since_s"])},
-            "idle": lambda limit: {} if activity is None else activity.idleness(),
-            "usage": lambda limit: {} if activity is None else activity.usage(),
-            "allow_profiling": self._allow_profiling,
-            "running": lambda limit: {"idle": activity is not None and not activity.started_ms()},
-            "settle": self._release_idle_leases,
-        }
-        if query not in queries:
-            raise ValueError(f"unknown query {query!r}: use one of {', '.join(sorted(queries))}")
-        limit = arguments.get("limit", LIMIT)
-        if not isinstance(limit, int) or limit < 0:
-            raise ValueError(f"limit must be a non-negative integer, not {limit!r}")
+    def answer(self, what: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Answers a query of `wire/process_queries.py`. Raises ValueError for an unknown one, or invalid arguments."""
+        handlers = Handlers()
+        handlers.register(q.ListReferences, self._references)
+        handlers.register(q.ListOwnedTasks, self._tasks)
+        handlers.register(q.CancelOwnedTask, self._cancel)
+        handlers.register(q.ListPending, self._pending)
+        handlers.register(q.GetThreads, self._threads)
+        handlers.register(q.ListEvents, self._events)
+        handlers.register(q.ListSpans, self._spans)
+        handlers.register(q.GetIdleness, self._idleness)
+        handlers.register(q.ReportTaskUsage, self._usage)
+        handlers.register(q.AllowProfiling, self._allow_profiling)
+        handlers.register(q.GetRunning, self._running)
+        handlers.register(q.ReleaseIdleLeases, self._release_idle_leases)
         self._runtime.process_releases()
-        result = queries[query](limit)
-        if activity is not None and (running := activity.running_name()) is not None:  # in every answer
+        answer = handlers.answer(what, arguments)
+        result = msgspec.structs.asdict(answer) if isinstance(answer, msgspec.Struct) else dict(answer)
+        if self._activity is not None and (running := self._activity.running_name()) is not None:
             result["running"] = running
         return result
 
-    def _allow_profiling(self, limit: int) -> dict[str, Any]:
+    def _threads(self, query: q.GetThreads) -> answers.Threads:
+        return {"threads": stacks.snapshot(query.limit)}
+
+    def _events(self, query: q.ListEvents) -> answers.Events:
+        return {"events": [] if self._activity is None else self._activity.recent_events(query.limit)}
+
+    def _spans(self, query: q.ListSpans) -> answers.Spans:
+        return {"spans": [] if self._activity is None else self._activity.spans(query.since_s)}
+
+    def _idleness(self, query: q.GetIdleness) -> answers.Idleness:
+        return {} if self._activity is None else self._activity.idleness()
+
+    def _usage(self, query: q.ReportTaskUsage) -> answers.LoneTask:
+        return {} if self._activity is None else self._activity.usage()
+
+    def _running(self, query: q.GetRunning) -> answers.Running:
+        return {"idle": self._activity is not None and not self._activity.started_ms()}
+
+    def _allow_profiling(self, query: q.AllowProfiling) -> answers.Activity:
         stacks.allow_profiling(self._raylet.link)
         return {}
 
-    def _tasks(self, query: TaskQuery) -> dict[str, Any]:
+    def _tasks(self, query: q.ListOwnedTasks) -> ProcessTasks:
+        query.check()
         started_ms = {} if self._activity is None else self._activity.started_ms()
-        return msgspec.structs.asdict(self._unfinished.answer(query, started_ms))
+        return self._unfinished.answer(query, started_ms)
 
-    def _references(self, limit: int, prefix: str, inline: bool) -> dict[str, Any]:
-        """Every object known here whose id starts with `prefix`, largest first, with why each is held; and totals.
-        Without `inline`, the rows leave out the values that are in no store."""
+    def _references(self, query: q.ListReferences) -> answers.References:
         sizes: list[tuple[int, bytes]] = []
         totals = {"objects": 0, "owned": 0, "inline_bytes": 0, "store_bytes_owned": 0, "pending": 0}
         stored: list[str] = []
@@ -127,10 +140,10 @@ class Introspector:
                     stored.append(object_id.hex())
             elif state is PENDING:
                 totals["pending"] += 1
-            if (inline or state is not INLINE) and (not prefix or object_id.hex().startswith(prefix)):
+            if (query.inline or state is not INLINE) and (not query.prefix or object_id.hex().startswith(query.prefix)):
                 sizes.append((size, object_id))
         rows = []
-        for size, object_id in heapq.nlargest(limit, sizes):
+        for size, object_id in heapq.nlargest(query.limit, sizes):
             entry = self._runtime.entries[object_id]
             rows.append(
                 {
@@ -175,12 +188,11 @@ class Introspector:
             for task in group.tasks:
                 yield task, group.state.partition("_")[0], group.reason_of(task)
 
-    def _cancel(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Cancels a task and its children, if this process owns it."""
-        task_id = bytes.fromhex(arguments["task_id"])
+    def _cancel(self, query: q.CancelOwnedTask) -> answers.Cancellation:
+        task_id = bytes.fromhex(query.task_id)
         found = self._canceller.find(task_id) is not None
         try:
-            self._canceller.cancel_task(task_id, bool(arguments.get("force")), recursive=True)
+            self._canceller.cancel_task(task_id, query.force, recursive=True)
         except ValueError as error:
             return {"refused": str(error)}
         self._runtime.flush()
@@ -198,10 +210,9 @@ class Introspector:
             return "PINNED_IN_MEMORY"
         return "CAPTURED_IN_OBJECT" if entry.contained else "UNKNOWN_STATUS"
 
-    def _pending(self, limit: int) -> dict[str, Any]:
-        """Tasks and actor calls submitted here that have not ended, and what each waits for."""
+    def _pending(self, query: q.ListPending) -> answers.Pending:
         rows = []
-        for task, state, why in islice(self._pending_tasks(), limit):
+        for task, state, why in islice(self._pending_tasks(), query.limit):
             name = f"{task.actor.name}.{task.method}" if task.actor is not None else task.function.name
             kind = "task" if task.actor is None else "actor call"
             row = {"task_id": task.task_id.hex(), "name": name, "kind": kind, "attempt": task.attempt, "waits": why}
@@ -219,7 +230,6 @@ class Introspector:
             )
         return {"rows": rows, "total": max(total, len(rows)), "blocked": blocked}
 
-    def _release_idle_leases(self, limit: int) -> dict[str, Any]:
-        """Releases idle leases before available resources are reported."""
+    def _release_idle_leases(self, query: q.ReleaseIdleLeases) -> answers.Activity:
         self._submitter.release_idle_leases()
         return {}

@@ -19,7 +19,7 @@ import contextlib
 import os
 import resource
 from math import inf
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ftray import system
 from ftray.store import private_maps
@@ -29,6 +29,9 @@ from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
+
+if TYPE_CHECKING:
+    from ftray.wire.query_answers import LoneTask
 
 INTERVAL_S = 0.05
 SLOW_S, EXTRA_EVERY_S, EXTRAS_MAX = 0.005, 0.25, 20
@@ -144,7 +147,7 @@ class UsageMeter:
                 self._whole_base_bytes = self._last.private_bytes
                 self._runtime.reactor.call_later(REPORT_EVERY_S * 1000, self._on_timer)
 
-    def answer(self) -> dict[str, Any]:
+    def answer(self) -> LoneTask:
         """Reports all readings, and names the task that runs alone here, if any. Under the runtime's lock."""
         if self._whole_base_bytes is not None:
             self._charge_whole_actor()

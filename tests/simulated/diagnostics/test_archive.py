@@ -14,8 +14,8 @@ from ftray.admin.logs import ClusterLogs, LogFile
 from ftray.admin.metrics import utilization
 from ftray.raylet.admin.archive import SILENCE_MS
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.wire.archive import FEED
 from ftray.wire.metrics import SAMPLE_INTERVAL_S
+from ftray.wire.node_queries import FollowArchive
 
 
 @ftray.remote(num_cpus=1)
@@ -64,7 +64,7 @@ def test_a_node_that_refuses_is_asked_rarely_and_an_idle_one_sends_only_its_samp
     old = cluster.add_node()
     time.sleep(1)
     handlers = old.node.raylet.query_server
-    handlers.register(FEED, lambda query: asked.append(query) or query.fail("unknown query"))
+    handlers.register(FollowArchive, lambda query: asked.append(query) or query.fail("unknown query"))
     old.node.raylet._start_archive()[0]._heads.clear()  # The head redials a node that has fallen silent.
     new = cluster.add_node()
     time.sleep(SILENCE_MS / 1000 + 2)

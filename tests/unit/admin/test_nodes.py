@@ -8,7 +8,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from ftray.admin.node_queries import TypedReply
 from ftray.admin.nodes import SHARE_MIN, ClusterView, Nodes
+from ftray.wire.node_queries import GetMemory
 
 LIMIT = 50
 
@@ -17,14 +19,14 @@ def first_rows(held):
     """The first rows as the nodes' answers have them, and how many rows were sent."""
     sent = []
 
-    def query(queries, timeout_s):
-        answers = [sorted(held[number])[: arguments["limit"]] for number, _, arguments in queries]
+    def ask(queries, timeout_s):
+        answers = [sorted(held[number])[: query.limit] for number, query in queries]
         sent.extend(answers)
-        return [SimpleNamespace(error="", payload=msgspec.json.encode(each)) for each in answers]
+        return [TypedReply(query, "", msgspec.json.encode(each)) for (_, query), each in zip(queries, answers)]
 
-    nodes = Nodes(SimpleNamespace(address=SimpleNamespace(session=None), query=query), 1)
+    nodes = Nodes(SimpleNamespace(address=SimpleNamespace(session=None), ask=ask), 1)
     view = ClusterView({}, "", [SimpleNamespace(node_id=bytes([n]), endpoint=n) for n in range(len(held))])
-    answers = nodes.ask_first(view, "rows", {"limit": LIMIT}, LIMIT, lambda answer: [answer])
+    answers = nodes.ask_first(view, GetMemory, LIMIT, LIMIT, lambda answer: [answer])
     assert len(answers) == len(held)
     return sorted(key for _, each in answers for key in each)[:LIMIT], sum(map(len, sent))
 

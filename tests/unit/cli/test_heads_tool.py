@@ -16,6 +16,7 @@ from ftray.cli import heads as heads_cli
 from ftray.cli import start as start_cli
 from ftray.cli.output import NOT_FOUND, Failure
 from ftray.wire.handshake import ROLE_TOOL
+from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
 from ftray.wire.messages import NO_CANDIDATE, ToolQuery, ToolReply
 from ftray.wire.tool_client import ToolError
 
@@ -85,7 +86,7 @@ def test_a_head_that_cannot_lead_is_refused(world: HeadsWorld) -> None:
     assert f"{leader.endpoint} is already the leader" in ask(world, leader, "transfer", to=leader.endpoint)
     assert "matches none of the heads" in ask(world, leader, "transfer", to="tcp:nowhere:1")
     assert "does not lead the cluster" in ask(world, other, "transfer", to=down.endpoint)
-    assert "'to', a string" in ask(world, leader, "transfer", to=7)
+    assert "invalid arguments of transfer" in ask(world, leader, "transfer", to=7)
     down.kill()
     world.settle(50)
     assert f"{down.endpoint} is not connected" in ask(world, leader, "transfer", to=down.endpoint)
@@ -114,7 +115,7 @@ def asked(answers: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> heads_cli
     monkeypatch.setenv("FTRAY_TOKEN", "ab" * 32)
     heads = heads_cli._Heads("a:1", None)
 
-    def answer(at: str, what: str, **arguments: Any) -> Any:
+    def answer(at: str, query: Any) -> Any:
         found = answers[at.split(":")[1]]
         if isinstance(found, BaseException):
             raise found
@@ -203,21 +204,21 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
     said = [ToolError("no head at tcp:d:1 waits to be added: start it there first", NO_CANDIDATE), {}]
     ask = heads.ask
 
-    def answer(at: str, what: str, **arguments: Any) -> Any:
-        if what == "heads":
-            return ask(at, what)
+    def answer(at: str, query: Any) -> Any:
+        if query == GetHeadStatus():
+            return ask(at, query)
         found = said.pop(0)
         if isinstance(found, ToolError):
             raise found
         return found
 
     monkeypatch.setattr(heads, "ask", answer)
-    heads.request_change("add", lambda members: False, endpoint="tcp:d:1")
+    heads.request_change(AddHead("tcp:d:1"), lambda members: False)
     assert said == []
     monkeypatch.setattr(heads_cli, "CANDIDATE_TIMEOUT_S", 0.0)
     said += [ToolError("no head at tcp:d:1 waits to be added: start it there first", NO_CANDIDATE)]
     with pytest.raises(Failure, match="waits to be added"):
-        heads.request_change("add", lambda members: False, endpoint="tcp:d:1")
+        heads.request_change(AddHead("tcp:d:1"), lambda members: False)
 
 
 def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,9 +228,9 @@ def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatc
     everyone = answers["a"]["members"]
     requests = []
 
-    def answer(at: str, what: str, **arguments: Any) -> Any:
-        if what == "heads":
-            return ask(at, what)
+    def answer(at: str, query: Any) -> Any:
+        if query == GetHeadStatus():
+            return ask(at, query)
         requests.append(at)
         if len(requests) == 1:
             answers["a"] = status("leader", "a", members=everyone[:2], members_committed=False)
@@ -240,7 +241,7 @@ def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatc
         return {}
 
     monkeypatch.setattr(heads, "ask", answer)
-    heads.request_change("remove", lambda members: everyone[2] not in members, endpoint="cc")
+    heads.request_change(RemoveHead("cc"), lambda members: everyone[2] not in members)
     assert requests == ["tcp:a:1", "tcp:a:1", "tcp:b:1"]
 
 
@@ -251,15 +252,15 @@ def test_a_change_that_stays_uncommitted_is_not_reported_as_refused(monkeypatch:
     everyone = answers["a"]["members"]
     answers["a"] = status("leader", "a", members=everyone[:2], members_committed=False)
 
-    def answer(at: str, what: str, **arguments: Any) -> Any:
-        if what == "heads":
-            return ask(at, what)
+    def answer(at: str, query: Any) -> Any:
+        if query == GetHeadStatus():
+            return ask(at, query)
         raise ToolError("'cc' matches none of the heads")
 
     monkeypatch.setattr(heads, "ask", answer)
     monkeypatch.setattr(heads_cli, "DONE_TIMEOUT_S", -1.0)
     with pytest.raises(Failure, match="the change has begun"):
-        heads.request_change("remove", lambda members: everyone[2] not in members, endpoint="cc")
+        heads.request_change(RemoveHead("cc"), lambda members: everyone[2] not in members)
 
 
 @pytest.mark.parametrize(
@@ -298,10 +299,10 @@ def test_a_transfer_reports_the_new_leader_or_the_failure(
     real = heads.ask
     done = list[Any]()
 
-    def transfers(at: str, what: str, **arguments: Any) -> Any:
-        if what != "transfer":
-            return real(at, what)
-        assert (at, arguments) == ("tcp:a:1", {"to": "tcp:b:1"})
+    def transfers(at: str, query: Any) -> Any:
+        if query == GetHeadStatus():
+            return real(at, query)
+        assert (at, query) == ("tcp:a:1", TransferLeadership("tcp:b:1"))
         if isinstance(done[0], BaseException):
             raise done[0]
         return done[0]

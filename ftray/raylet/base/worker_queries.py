@@ -1,4 +1,4 @@
-"""Sends CLI queries to this node's drivers and workers.
+"""Sends queries to this node's drivers and workers.
 
 Role: shell, under the reactor's lock. A query goes to many processes at once. It completes when all have replied or
 exited, or at the timeout; the result names those that did not reply.
@@ -8,21 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, NamedTuple
-
-import msgspec
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ftray.raylet.base.clients import Client
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.pending import MakeRequest, PendingRequests
+from ftray.wire.queries import ProcessQuery
 from ftray.wire.reactor import Reactor
 from ftray.wire.router import Router
 
 BUSY = "it does not answer: its interpreter is busy, or it is stopped"
-_decode_answer = msgspec.json.Decoder(dict[str, Any]).decode
+
+A = TypeVar("A")
 
 
-class Reply(NamedTuple):
+class Reply(NamedTuple, Generic[A]):
     """One process's reply. Without one, `payload` is None and `error` says why."""
 
     worker_id: bytes
@@ -30,6 +30,7 @@ class Reply(NamedTuple):
     driver: bool
     payload: bytes | None
     error: str
+    decode: Callable[[bytes], A]
 
     def describe(self, is_actor: bool) -> dict[str, Any]:
         """The fields that each query's row for a process has."""
@@ -37,9 +38,9 @@ class Reply(NamedTuple):
         return {"worker_id": self.worker_id.hex(), "pid": self.pid, "kind": kind, "error": self.error}
 
     @property
-    def answer(self) -> dict[str, Any] | None:
-        """Raises ValueError unless it is a JSON object."""
-        return None if self.payload is None else _decode_answer(self.payload)
+    def answer(self) -> A | None:
+        """The decoded payload. Raises ValueError if it is malformed."""
+        return None if self.payload is None else self.decode(self.payload)
 
 
 class WorkerQueries:
@@ -51,22 +52,34 @@ class WorkerQueries:
     def ask(
         self,
         clients: Collection[Client],
-        what: str,
-        arguments: dict[str, Any],
+        query: ProcessQuery[A],
         timeout_ms: float,
-        done: Callable[[list[Reply]], object],
+        done: Callable[[list[Reply[A]]], object],
     ) -> None:
-        """Gathers the replies to one of the queries of `worker/diagnostics/introspection.py`."""
-        self.gather(clients, lambda number: ClientQuery(number, what, arguments), timeout_ms, done)
+        """Sends each client a query, and calls `done` once with their replies, unordered."""
+        arguments = query.wire_arguments()
+        self._gather(
+            clients, lambda number: ClientQuery(number, query.what, arguments), query.decode_answer, timeout_ms, done
+        )
 
-    def gather(
-        self, clients: Collection[Client], make: MakeRequest, timeout_ms: float, done: Callable[[list[Reply]], object]
+    def request(
+        self, clients: Collection[Client], make: MakeRequest, timeout_ms: float, done: Callable[[], object]
     ) -> None:
-        """Sends each client a request, and calls `done` once with their replies, unordered."""
-        replies: list[Reply] = []
+        """Sends each client a message that it acknowledges, and calls `done` when all have."""
+        self._gather(clients, make, bytes, timeout_ms, lambda replies: done())
+
+    def _gather(
+        self,
+        clients: Collection[Client],
+        make: MakeRequest,
+        decode: Callable[[bytes], A],
+        timeout_ms: float,
+        done: Callable[[list[Reply[A]]], object],
+    ) -> None:
+        replies: list[Reply[A]] = []
 
         def on_reply(client: Client, payload: bytes | None, error: str) -> None:
-            replies.append(Reply(client.worker_id, client.pid, client.driver, payload, error))
+            replies.append(Reply(client.worker_id, client.pid, client.driver, payload, error, decode))
             if len(replies) == len(numbers):
                 timer.cancel()
                 done(replies)
