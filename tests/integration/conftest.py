@@ -1,20 +1,45 @@
 """The session that the tests of a module share, and the check that it leaves nothing behind.
 
-A module may say what its session offers with `SESSION = {...}` (arguments of `init`).
+A module may say what its session offers with `SESSION = {...}` (arguments of `init`). Nodes, commands and drivers start
+as forks of preloaded interpreters (`support/forked_starts.py`), except in tests with the marker `cold_starts`.
 """
 
 from __future__ import annotations
 
+import subprocess
+import tempfile
 import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from support import preloading
+from support import forked_starts, preloading
 from support.processes import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
 from ftray.session.launcher import NodeProcess
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _start_servers() -> Iterator[None]:
+    with tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp") as folder, forked_starts.servers(folder):
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
+    """A hook instead of a fixture, so that it also covers the fixtures that a module shares."""
+    if not item.get_closest_marker("cold_starts"):
+        subprocess.Popen = forked_starts.ForkingPopen
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Iterator[None]:
+    try:
+        return (yield)
+    finally:
+        subprocess.Popen = forked_starts.Popen
 
 
 @pytest.fixture(scope="module")

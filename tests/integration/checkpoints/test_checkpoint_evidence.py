@@ -12,7 +12,7 @@ from support.projects import Project, drivers
 
 from ftray.cluster_utils import Cluster
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts]
 
 
 @pytest.fixture(scope="module")

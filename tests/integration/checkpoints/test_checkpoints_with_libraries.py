@@ -9,7 +9,7 @@ from support.projects import Project, drivers
 
 from ftray.cluster_utils import Cluster
 
-pytestmark = [pytest.mark.heavy, pytest.mark.slow]
+pytestmark = [pytest.mark.heavy, pytest.mark.slow, pytest.mark.cold_starts]
 
 LIBRARIES = {
     "pydantic": """

@@ -16,7 +16,11 @@ from support.projects import Project, drivers
 
 from ftray.cluster_utils import Cluster
 
-pytestmark = [pytest.mark.heavy, pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11")]
+pytestmark = [
+    pytest.mark.heavy,
+    pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11"),
+    pytest.mark.cold_starts,
+]
 
 SAMPLE = Path(__file__).parent / "first_checkpoints"
 FILES = {

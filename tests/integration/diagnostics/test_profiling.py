@@ -41,7 +41,11 @@ THERE = {"resources": {"there": 0.01}}
 NAME = '<b>&"\x1b[2J;x'
 PY_SPY = spy.find_py_spy([os.path.dirname(sys.executable)])
 
-pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore:the answer may be incomplete")]
+pytestmark = [
+    pytest.mark.heavy,
+    pytest.mark.filterwarnings("ignore:the answer may be incomplete"),
+    pytest.mark.cold_starts,
+]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.machines import Machine, network
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.waits, pytest.mark.needs("namespaces")]
 
 NODE = ("--object-store-memory", "80MB")
 TRAINING = """

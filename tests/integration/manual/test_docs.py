@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from support.processes import ROOT, Driver
 
+pytestmark = pytest.mark.cold_starts
+
 DOCS = ROOT / "docs"
 GUIDE_OF = {DOCS / "reference" / "ray.md": "from-ray.md", DOCS / "reference" / "util.md": "from-dask.md"}
 """The reference pages that continue a guide with another name than their own."""

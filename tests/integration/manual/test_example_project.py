@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.processes import ROOT, Driver
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cold_starts]
 
 EXAMPLES = ROOT / "docs" / "examples"
 PROJECT = EXAMPLES / "project"

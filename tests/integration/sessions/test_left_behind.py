@@ -12,6 +12,8 @@ from support.processes import Driver, wait_for_none, wait_until
 import ftray
 from ftray.cluster_utils import free_ports
 
+pytestmark = pytest.mark.cold_starts
+
 WAITS = """
 from ftray.cluster_utils import Cluster, NodeProcess
 cluster = Cluster(heads=1)

@@ -34,7 +34,7 @@ from support.processes import (
 import ftray
 from ftray import exceptions
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts]
 
 
 @pytest.fixture(autouse=True)

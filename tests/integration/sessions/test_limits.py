@@ -8,7 +8,7 @@ import pytest
 from support.control_groups import control_group, why_not
 from support.processes import Driver, wait_until
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts]
 
 MIB = 1 << 20
 

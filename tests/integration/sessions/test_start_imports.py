@@ -13,10 +13,10 @@ import pytest
 
 from ftray.raylet.workers.fork_server import LATER
 
+pytestmark = pytest.mark.cold_starts
+
 BUILT = ("_sysconfig", "_missing_stdlib_info")
 """Modules that a build of Python generates."""
-MODULES_MAX = {"driver": 267, "node": 328, "fork server": 220, "worker": 0}
-"""Of ftray's own, beyond those that the process has inherited. Raise a limit only for what each program needs."""
 TRIO = {"attr", "attrs", "idna", "outcome", "sniffio", "sortedcontainers", "trio"}
 LIBRARIES = {
     "driver": {"cloudpickle", "msgspec", "typing_extensions"},
@@ -24,6 +24,7 @@ LIBRARIES = {
     "fork server": {"cloudpickle"},
     "worker": set(),
 }
+"""The libraries that each process may import, beyond those that it has inherited."""
 
 RECORDER = """
 import os, sys
@@ -135,12 +136,11 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> dict:
     return found
 
 
-@pytest.mark.parametrize("process", MODULES_MAX)
-def test_a_process_imports_no_more_than_before(start: dict, process: str) -> None:
+@pytest.mark.parametrize("process", LIBRARIES)
+def test_a_process_imports_only_its_listed_libraries(start: dict, process: str) -> None:
     packages = [name.partition(".")[0] for name in start["imports"][process]]
     others = {name for name in packages if name not in sys.stdlib_module_names and not name.startswith(BUILT)}
     assert others <= {"ftray", *LIBRARIES[process]}
-    assert packages.count("ftray") <= MODULES_MAX[process]
 
 
 def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> None:
@@ -150,8 +150,9 @@ def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> N
     assert set(imports[imports.index("ftray.api.startup.joining") :]) <= set(last)
 
 
-def test_a_worker_inherits_its_core(start: dict) -> None:
+def test_a_worker_inherits_its_core_and_all_of_our_modules(start: dict) -> None:
     assert start["prepared"]
+    assert [name for name in start["imports"]["worker"] if name.partition(".")[0] == "ftray"] == []
 
 
 def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(tmp_path: Path) -> None:

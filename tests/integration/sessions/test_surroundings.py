@@ -15,7 +15,7 @@ from support.processes import Driver, environ_where_the_folder_is_gone, run_driv
 
 import ftray
 
-pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build, pytest.mark.cold_starts]
 
 WHOLE = """
 import numpy as np

@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from support.processes import ROOT
+
+pytestmark = pytest.mark.cold_starts
 
 PROGRAM = """
 import os, ftray

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from support.processes import Driver, run_driver
+
+pytestmark = pytest.mark.cold_starts
 
 CELL = """
 def helper(x):

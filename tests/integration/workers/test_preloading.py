@@ -24,7 +24,7 @@ from ftray.preload.imports import was_preloaded
 from ftray.raylet.workers.library_servers import HOLD_S
 from ftray.util.multiprocessing import Pool
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts]
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # Workers then need not import pytest.
 
 HEAD = "import os\nIMPORTED_IN = os.getpid()\nMODE = os.environ.get('MODE')\n"
