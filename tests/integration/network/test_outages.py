@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 from support.machines import OUTAGES, Machine, Program, network, outage
+from support.processes import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.waits, pytest.mark.needs("namespaces")]
 
@@ -103,8 +105,8 @@ for passes in itertools.count(1):
 """
 
 
-@pytest.fixture
-def machines() -> Iterator[Machines]:
+@contextmanager
+def started_cluster() -> Iterator[Machines]:
     """A running cluster: the only head, the driver's node, and two more nodes."""
     with network(4) as made:
         named = dict(zip(("head", "driver", "a", "b"), made, strict=True))
@@ -114,6 +116,31 @@ def machines() -> Iterator[Machines]:
         logs = {name: each.run("sh", "-c", "cat /tmp/s/session_*_*/logs/raylet.log") for name, each in named.items()}
         print(*(f"--- {name}\n{log}" for name, log in logs.items()))  # pytest shows them after a failure
         assert [name for name, log in logs.items() if "Traceback" in log] == []
+
+
+@pytest.fixture(scope="module")
+def shared_cluster() -> Iterator[Machines]:
+    with started_cluster() as machines:
+        yield machines
+
+
+@pytest.fixture
+def machines(shared_cluster: Machines) -> Machines:
+    """The cluster of the tests whose outages must cost nothing. Each begins when all nodes are trusted again."""
+
+    def is_healthy() -> bool:
+        nodes = shared_cluster["head"].ftray("status")["gcs"]["nodes"]
+        return [(node["state"], node["suspect"]) for node in nodes] == [("ALIVE", False)] * len(shared_cluster)
+
+    wait_until(is_healthy, 30, "all nodes are alive, and none is suspect")
+    return shared_cluster
+
+
+@pytest.fixture
+def own_machines() -> Iterator[Machines]:
+    """A cluster for a test that reboots machines."""
+    with started_cluster() as machines:
+        yield machines
 
 
 def start(machines: Machines, name: str) -> None:
@@ -175,10 +202,10 @@ def test_a_driver_and_an_actor_without_restarts_survive_45_s(machines: Machines,
     program.end()
 
 
-def test_the_word_count_is_right_under_latency_outages_and_reboots(machines: Machines) -> None:
-    for machine in machines.values():
+def test_the_word_count_is_right_under_latency_outages_and_reboots(own_machines: Machines) -> None:
+    for machine in own_machines.values():
         machine.set_latency(rtt_ms=20)
-    program = machines["driver"].program(PRELUDE + WORD_COUNT)
+    program = own_machines["driver"].program(PRELUDE + WORD_COUNT)
 
     def nodes_after_a_right_pass() -> int:
         program.go_on()
@@ -186,17 +213,17 @@ def test_the_word_count_is_right_under_latency_outages_and_reboots(machines: Mac
 
     assert nodes_after_a_right_pass() == 4
     for victim, how in (("a", "drop"), ("driver", "host-unreachable"), ("all", "loss")):
-        with outage(victims(machines, victim), how):
+        with outage(victims(own_machines, victim), how):
             time.sleep(4)
         assert nodes_after_a_right_pass() == 4
     for name in ("b", "head"):
-        reboot(machines, name)
+        reboot(own_machines, name)
         assert nodes_after_a_right_pass() >= 4  # the former node may still be suspect
 
 
-def test_tasks_and_a_detached_actor_wait_for_their_machine_to_reboot(machines: Machines) -> None:
+def test_tasks_and_a_detached_actor_wait_for_their_machine_to_reboot(own_machines: Machines) -> None:
     program = running(
-        machines,
+        own_machines,
         """
 import os
 
@@ -223,6 +250,6 @@ print("running")
 print("results", *ftray.get(pending), len(ftray.get(large)))
 """,
     )
-    reboot(machines, "b")
+    reboot(own_machines, "b")
     assert program.read("results") == "done done 1000000"
     program.end()
