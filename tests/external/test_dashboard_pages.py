@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import threading
-import time
-from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
-from playwright import sync_api
+from playwright.sync_api import expect
+from support.browser import AUDIT, CHROMIUM, LOOKS, chromium, inspect, opened, visit
 from support.dashboard_scene import MARKUP, Cache, featurize, play
 from support.processes import freeze, wait_until
 
@@ -21,24 +19,14 @@ import ftray
 from ftray.admin.task_stream import read_attempts
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
-from ftray.dashboard.credentials import Credentials
 from ftray.util.state import get_task
 
-expect = sync_api.expect
-expect.set_options(timeout=20_000)
-
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
     pytest.mark.timeout(240),
     pytest.mark.needs("chromium"),
 ]
 
-LOOKS = {
-    "light": {"color_scheme": "light", "viewport": {"width": 1280, "height": 800}},
-    "dark": {"color_scheme": "dark", "viewport": {"width": 1280, "height": 800}},
-    "phone": {"color_scheme": "light", "viewport": {"width": 390, "height": 844}, "is_mobile": True, "has_touch": True},
-}
 PAGES = {
     "overview": ("CPUs reserved", None),
     "faults": ("12 reconstructed", "retried and finished"),
@@ -54,33 +42,6 @@ PAGES = {
 }
 """Text that each page and its detail page must show."""
 
-AUDIT = """() => {
-  const problems = [];
-  const channels = (colour) => colour.match(/[\\d.]+/g).map(Number);
-  const luminance = (rgb) => [0.2126, 0.7152, 0.0722].reduce((total, weight, index) => {
-    const value = rgb[index] / 255;
-    return total + weight * (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4);
-  }, 0.05);
-  const ground = (element) => {
-    const colour = channels(getComputedStyle(element).backgroundColor);
-    return colour[3] === 0 ? ground(element.parentElement) : colour;
-  };
-  for (const element of document.querySelectorAll("body *")) {
-    if (!element.checkVisibility()) continue;
-    if ([...element.childNodes].some((node) => node.nodeType === Node.TEXT_NODE && node.data.trim())) {
-      const ratio = luminance(channels(getComputedStyle(element).color)) / luminance(ground(element));
-      if (Math.max(ratio, 1 / ratio) < 4.5) problems.push(`low contrast: ${element.textContent}`);
-    }
-    const named = element.ariaLabel || element.labels?.length || element.textContent.trim();
-    if (element.matches("a, button, input, select, [role=img]") && !named) problems.push(element.outerHTML);
-  }
-  const junk = document.body.innerText.match(/.*(undefined|NaN|\\bnull\\b|\\[object|Infinity).*/);
-  if (junk) problems.push(`junk: ${junk[0]}`);
-  if (document.documentElement.scrollWidth > document.documentElement.clientWidth) problems.push("too wide");
-  if (document.querySelectorAll("h1").length !== 1) problems.push("not one h1");
-  return problems;
-}"""
-
 
 @pytest.fixture(scope="module")
 def scene():
@@ -92,46 +53,14 @@ def scene():
 
 @pytest.fixture(scope="module")
 def browser(scene):
-    with sync_api.sync_playwright() as playwright:
-        arguments = ["--disable-background-networking", "--disable-component-update", "--no-proxy-server"]
-        yield playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
-
-
-@contextmanager
-def opened(browser, url, token, look="light"):
-    """A page that has followed a login link. It must throw nothing, and ask only its dashboard, without the token."""
-    with browser.new_context(**LOOKS[look]) as context:
-        page = context.new_page()
-        problems = []
-        page.on("pageerror", lambda error: problems.append(error.stack))
-        page.on("console", lambda line: "Content Security" in line.text and problems.append(line.text))
-        page.on("request", lambda r: (not r.url.startswith(url) or token in r.url) and problems.append(r.url))
-        page.goto(f"{url}/login#ticket={Credentials(bytes.fromhex(token)).ticket(time.time())}")
-        try:
-            expect(page.locator("h1")).to_have_text("Overview")
-            yield page
-        finally:
-            assert not problems
+    with chromium() as launched:
+        yield launched
 
 
 @pytest.fixture
 def page(browser, scene):
     with opened(browser, scene.url, scene.cluster.token) as page:
         yield page
-
-
-def visit(page, route):
-    page.evaluate(
-        "route => new Promise(done => { addEventListener('hashchange', () => done()); location.hash = route })",
-        f"#/{route}",
-    )
-    expect(page.locator("main")).to_have_attribute("aria-busy", "false")
-
-
-def inspect(page, name):
-    if folder := os.environ.get("FTRAY_SCREENSHOTS"):
-        page.screenshot(path=f"{folder}/{name}.png", full_page=True)
-    return [f"{name}: {problem}" for problem in page.evaluate(AUDIT)]
 
 
 @pytest.mark.parametrize("look", LOOKS)

@@ -7,8 +7,8 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from external import test_dashboard_pages as pages
-from external.test_dashboard_pages import LOOKS, expect, inspect, opened, visit
+from playwright.sync_api import expect
+from support.browser import CHROMIUM, LOOKS, chromium, inspect, opened, visit
 from support.dashboard_scene import MARKUP
 from support.processes import wait_until
 
@@ -18,8 +18,11 @@ from ftray.util.state import get_task
 
 ftray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
-pytestmark = pages.pytestmark
-browser = pages.browser
+pytestmark = [
+    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
+    pytest.mark.timeout(240),
+    pytest.mark.needs("chromium"),
+]
 
 
 def read_batch():
@@ -72,6 +75,12 @@ def scene():
         routes["job"] = f"jobs/{ftray.get_runtime_context().get_job_id()}"
         yield SimpleNamespace(url=cluster.dashboard_urls[0], token=cluster.token, routes=routes)
         ftray.shutdown()
+
+
+@pytest.fixture(scope="module")
+def browser(scene):
+    with chromium() as launched:
+        yield launched
 
 
 def record(page):

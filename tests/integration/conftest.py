@@ -6,14 +6,17 @@ as forks of preloaded interpreters (`support/forked_starts.py`), except in tests
 
 from __future__ import annotations
 
+import functools
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from support import forked_starts, preloading
+from support.mixed_cluster import extract
 from support.processes import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
@@ -40,6 +43,12 @@ def pytest_runtest_teardown() -> Iterator[None]:
         return (yield)
     finally:
         subprocess.Popen = forked_starts.Popen
+
+
+@pytest.fixture(scope="session")
+def release_at(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Maps a commit to a directory with that release. Tests share it, so that its modules are compiled only once."""
+    return functools.cache(lambda commit: extract(commit, tmp_path_factory.mktemp(f"release-{commit}-")))
 
 
 @pytest.fixture(scope="module")

@@ -6,85 +6,18 @@ import json
 import os
 import signal
 import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
-from support.processes import environ_where_the_folder_is_gone, environ_without_settings, freeze
+from support.command_line import Shell, wait_for_end
+from support.processes import environ_where_the_folder_is_gone, freeze
 
 import ftray
 from ftray.api.entry import running_core
-from ftray.session.dir_lock import start_ticks
 from ftray.session.folders import find_sessions
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
-
-TIMEOUT_S = 40
-
-
-class Shell:
-    """Runs the command line with one session root."""
-
-    def __init__(self, root: str) -> None:
-        self.root = root
-        kept = environ_without_settings()
-        self.environ = {**kept, "FTRAY_SESSION_ROOT": root, "COLUMNS": "150"}
-
-    def command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "ftray.cli", *arguments]
-
-    def run(self, *arguments: str, code: int = 0, **environ: str) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(
-            self.command(*arguments),
-            env={**self.environ, **environ},
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            check=False,
-        )
-        assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
-        return done
-
-    def ask(self, *arguments: str, code: int = 0, **environ: str) -> dict[str, Any]:
-        done = self.run(*arguments, "--json", code=code, **environ)
-        assert done.stderr == ""
-        answer = json.loads(done.stdout)
-        assert isinstance(answer, dict) and answer["ok"] is (code == 0)
-        return answer
-
-    def start_head(self, *arguments: str) -> dict[str, Any]:
-        return self.ask("start", "--head", "--port", "0", "--num-cpus", "1", *arguments)
-
-
-def wait_for_end(processes: list[psutil.Process]) -> None:
-    """Until all of them are gone, or dead and waiting for whoever adopted them to look."""
-    deadline = time.monotonic() + TIMEOUT_S
-    for process in processes:
-        while start_ticks(process.pid):
-            assert time.monotonic() < deadline, f"{process} still runs"
-            time.sleep(0.005)
-
-
-@pytest.fixture
-def shell() -> Iterator[Shell]:
-    with tempfile.TemporaryDirectory(prefix="ft-") as root:
-        shell = Shell(root)
-        yield shell
-        pids = [session["pid"] for session in find_sessions(root)]
-        families = [
-            process for pid in pids for process in (psutil.Process(pid), *psutil.Process(pid).children(recursive=True))
-        ]
-        for process in families:
-            try:
-                process.kill()
-            except psutil.NoSuchProcess:
-                pass
-        wait_for_end(families)
 
 
 def test_start_status_logs_and_stop_for_people(shell: Shell) -> None:

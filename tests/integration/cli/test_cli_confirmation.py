@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from integration.cli.test_cli import TIMEOUT_S, shell  # noqa: F401
+from support.command_line import TIMEOUT_S
 
 from ftray.ids import short_object
 
@@ -56,7 +56,7 @@ def on_terminal(cli, *arguments, keys=None, **environ):
         raise AssertionError(f"the command waits after: {screen}")
 
 
-def test_destructive_commands_hit_the_named_cluster_and_only_after_a_yes(shell):  # noqa: F811
+def test_destructive_commands_hit_the_named_cluster_and_only_after_a_yes(shell):
     a, b = (shell.start_head("--include-dashboard=false") for _ in range(2))
     backup = f"{shell.root}/a.backup"
     named = {"FTRAY_ADDRESS": a["address"]}

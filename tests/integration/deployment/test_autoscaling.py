@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.cli.test_cli import TIMEOUT_S, Shell
-from integration.deployment.test_local_provider import launch_of, provider_at
+from support.command_line import TIMEOUT_S, Shell
+from support.local_machines import launch_of, provider_at
 from support.processes import is_running, wait_until
 from support.programs.autoscaled_job import NODE_TYPE, run_autoscaled_job
 

@@ -13,25 +13,17 @@ from pathlib import Path
 
 import psutil
 import pytest
+from support.local_machines import launch_of, provider_at
 from support.processes import is_running, wait_until
 
-from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState, ProviderError
+from ftray.autoscaler.provider import Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers.local import LocalProvider
-from ftray.autoscaler.spec import NodeType
 from ftray.autoscaler.teardown import terminate_all
 from ftray.session import dir_lock, scratch
 
 pytestmark = pytest.mark.heavy
 
 TIMEOUT_S = 40
-
-
-def provider_at(root: str, cluster_id: str = "c1") -> LocalProvider:
-    return LocalProvider(ClusterAccess(name="test", cluster_id=cluster_id, token="ab" * 32, session_root=root))
-
-
-def launch_of(*arguments: str) -> Launch:
-    return Launch(launch_id="01", node_type=NodeType(name="worker", resources={}), arguments=arguments)
 
 
 def wait_for(provider: LocalProvider, state: MachineState) -> Machine:

@@ -6,10 +6,11 @@ import json
 import os
 import pickle
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from integration.releases.test_upgrade import MixedCluster, cluster, extract, wait_ready  # noqa: F401
+from support.mixed_cluster import MixedCluster, wait_ready
 from support.processes import ROOT
 
 pytestmark = pytest.mark.slow
@@ -58,6 +59,12 @@ class Book:
 """
 
 
+@pytest.fixture
+def cluster():
+    with ExitStack() as stack:
+        yield MixedCluster(stack)
+
+
 def run(mixed: MixedCluster, release: Path, *arguments: str) -> str:
     return mixed.python(release, "head", *arguments).communicate()[0].strip()
 
@@ -79,7 +86,7 @@ def replace_head(mixed: MixedCluster, head, pid: int, keep_folder: bool) -> None
 
 
 @pytest.mark.timeout(180)
-def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(tmp_path, cluster):  # noqa: F811
+def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(tmp_path, cluster):
     head = cluster.start_only_head(ROOT)
     old = tmp_path / "old"
     new = tmp_path / "new"
@@ -110,8 +117,8 @@ def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(
 
 
 @pytest.mark.timeout(120)
-def test_the_state_files_and_backups_of_the_release_before_parking_are_used(tmp_path, cluster):  # noqa: F811
-    release = extract("5f46064", tmp_path)
+def test_the_state_files_and_backups_of_the_release_before_parking_are_used(tmp_path, cluster, release_at):
+    release = release_at("5f46064")
     backup = str(tmp_path / "backup")
     (tmp_path / "code").mkdir()
     (tmp_path / "code" / "entries.py").write_text(ENTRIES)
@@ -152,7 +159,7 @@ print(ftray.get(alice.pay.remote(1)))
 
 
 @pytest.mark.timeout(120)
-def test_actors_that_are_restored_into_a_new_cluster_call_each_other(tmp_path, cluster):  # noqa: F811
+def test_actors_that_are_restored_into_a_new_cluster_call_each_other(tmp_path, cluster):
     pid = wait_ready(head := cluster.start_only_head(ROOT))
     assert run(cluster, ROOT, "-c", BANK, cluster.heads[0]) == "104"
     assert ask(cluster, "heads", "backup", str(tmp_path / "backup"))["actor_states"] == 2

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from integration.jobs.test_jobs import cli, client_of, connect, eventually, finished
+from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
 from ftray.admin.job_logs import JobLogs
 from ftray.admin.jobs import JobTable

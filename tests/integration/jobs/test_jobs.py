@@ -20,16 +20,17 @@ import httpx
 import psutil
 import pytest
 from support.package_index import build_wheel
-from support.processes import freeze, wait_until
+from support.processes import freeze
+from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.connection import ClusterConnection
 from ftray.admin.job_records import JobRequest
 from ftray.admin.jobs import JobTable
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError
 from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.tables import JobState, Table
-from ftray.job_submission import JobDetails, JobStatus, JobSubmissionClient, JobType
+from ftray.job_submission import JobStatus, JobSubmissionClient, JobType
 from ftray.jobs import submitter, uploads
 from ftray.jobs.submitter import JobSubmitter
 
@@ -62,19 +63,6 @@ def connection(cluster: Cluster) -> Iterator[ClusterConnection]:
         yield opened
 
 
-def connect(cluster: Cluster) -> ClusterConnection:
-    return ClusterConnection(ClusterAddress(tuple(cluster.endpoints), bytes.fromhex(cluster.token)))
-
-
-def client_of(cluster: Cluster, index: int = 0) -> JobSubmissionClient:
-    return JobSubmissionClient(cluster.dashboard_urls[index], headers={"Authorization": f"Bearer {cluster.token}"})
-
-
-def finished(client: JobSubmissionClient, job_id: str) -> tuple[JobDetails, str]:
-    logs = "".join(client.follow_job_logs(job_id))
-    return client.get_job_info(job_id), logs
-
-
 def read_until(texts: Iterator[str], wanted: str) -> str:
     seen = ""
     while wanted not in seen:
@@ -82,20 +70,11 @@ def read_until(texts: Iterator[str], wanted: str) -> str:
     return seen
 
 
-def eventually(condition: Callable[[], object]) -> None:
-    wait_until(condition, 30.0)
-
-
 def is_gone(pid: int) -> bool:
     try:
         return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return True
-
-
-def cli(cluster: Cluster, *words: str, group: str = "job") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "ftray.cli", group, *words]
-    return subprocess.run(command, env=os.environ | cluster.environ, capture_output=True, text=True, check=False)
 
 
 def archive(members: dict[str | zipfile.ZipInfo, bytes]) -> bytes:

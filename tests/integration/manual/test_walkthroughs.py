@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from integration.manual.test_docs import FENCE
 from support.machines import Machine, network
 from support.processes import ROOT
+from support.snippets import FENCE
 
 PAGES = {"README.md": [""], "docs/tutorial.md": ["alpha", "beta"]}
 """Each page's machines, as its prompts name them."""

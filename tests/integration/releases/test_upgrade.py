@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.mixed_cluster import MixedCluster, extract, read_line, wait_ready
+from support.mixed_cluster import MixedCluster, read_line, wait_ready
 from support.processes import ROOT
 
 from ftray.wire.releases import PREVIOUS
@@ -142,14 +142,14 @@ ADVICE = f"Upgrade all heads and nodes to {PREVIOUS} first"
 
 
 @pytest.fixture
-def previous(tmp_path: Path) -> Path:
-    return extract(PREVIOUS, tmp_path)
+def previous(release_at) -> Path:
+    return release_at(PREVIOUS)
 
 
 @pytest.fixture
-def older(tmp_path: Path) -> Path:
+def older(release_at) -> Path:
     """The newest release that is refused."""
-    return extract(RELEASES[-2], tmp_path)
+    return release_at(RELEASES[-2])
 
 
 @pytest.fixture
@@ -161,11 +161,11 @@ def cluster() -> Iterator[MixedCluster]:
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", RELEASES)
 def test_detached_actors_restart_from_the_journal_of_an_earlier_release(
-    commit: str, tmp_path: Path, cluster: MixedCluster
+    commit: str, release_at, cluster: MixedCluster
 ) -> None:
     if commit == RELEASES[0] and not hasattr(os, "memfd_create"):
         pytest.skip("the first release does not run on this build of Python")
-    release = extract(commit, tmp_path)
+    release = release_at(commit)
     address = cluster.heads[0]
     expected = str([9, 45, "m", "full", "text"])
     head = cluster.start_only_head(release)

@@ -10,18 +10,12 @@ from typing import Any
 
 import pytest
 from support.processes import meet, run_driver, wait_for_file, wait_until
+from support.programs.visible_gpus import SEEN, seen
 
 import ftray
 
 SESSION = {"num_cpus": 4, "num_gpus": 2}
 GET_S = 20.0
-SEEN = "CUDA_VISIBLE_DEVICES"
-
-
-def seen() -> tuple[str | None, list[Any]]:
-    ids = ftray.get_gpu_ids()
-    assert ftray.get_runtime_context().get_accelerator_ids() == {"GPU": [str(each) for each in ids]}
-    return os.environ.get(SEEN), ids
 
 
 class Device:
@@ -89,7 +83,7 @@ class TestDevices:
 
 def test_what_the_node_was_started_with() -> None:
     program = """
-        from integration.scheduling.test_gpus import seen
+        from support.programs.visible_gpus import seen
         task = ftray.remote(seen)
         ftray.init(num_cpus=1, num_gpus=2)
         say("two:", ftray.get(task.options(num_gpus=2).remote()))

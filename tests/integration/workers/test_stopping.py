@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 from support.processes import Driver, is_running, wait_for_none, wait_for_text, wait_until
+from support.programs.servers import Host, start_servers
 
 import ftray
 from ftray.cli import main
@@ -21,25 +21,10 @@ from ftray.exceptions import TaskTimeoutError
 SESSION = {"num_cpus": 2, "_system_config": {"task_timeout_grace_ms": 30_000}}
 
 
-def start_servers() -> list[int]:
-    """One in a session of its own, and one that has also lost its parent and its environment."""
-    popen = "Popen(['/bin/sleep', '600'], start_new_session=True, stdout=DEVNULL, env={})"
-    code = f"from subprocess import *; print({popen}.pid)"
-    orphan = int(subprocess.run([sys.executable, "-S", "-c", code], stdout=subprocess.PIPE, check=True).stdout)
-    start_servers.kept = subprocess.Popen(["sleep", "600"], start_new_session=True)
-    return [start_servers.kept.pid, orphan]
-
-
 @ftray.remote(max_retries=0)
 def serve(path: Path) -> None:
     path.write_text(" ".join(map(str, [os.getpid(), *start_servers()])))
     time.sleep(600)
-
-
-@ftray.remote
-class Host:
-    def start(self) -> list[int]:
-        return [os.getpid(), *start_servers()]
 
 
 def all_end(pids: list[int]) -> None:
@@ -79,7 +64,7 @@ def test_the_servers_of_a_worker_that_has_retired_live_until_the_job_ends(sessio
     code = f"""
     import os
     from support.processes import is_running, wait_until
-    from integration.workers.test_stopping import Host
+    from support.programs.servers import Host
     ftray.init(address={session["address"]!r})
     retired, kept = Host.remote(), Host.remote()
     (worker, *left), others = ftray.get([retired.start.remote(), kept.start.remote()])
@@ -98,7 +83,7 @@ def test_the_servers_of_a_worker_that_has_retired_live_until_the_job_ends(sessio
 def test_the_servers_end_with_the_node_or_fork_server(victim):
     code = """
     import time
-    from integration.workers.test_stopping import Host
+    from support.programs.servers import Host
     ftray.init(num_cpus=1)
     host = Host.remote()
     say("pids", *ftray.get(host.start.remote()))
