@@ -4,9 +4,11 @@
 
 VENV ?= .venv
 PYTEST_ARGS ?=
-# All tests run in one process for each core, whole modules at a time; the stacks of a test that hangs are then printed by
-# faulthandler, since pytest-timeout can't be heard. A selection runs in one process, where --pdb and -s work.
-SIDE_BY_SIDE := -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
+PROCESSES ?= logical
+# All tests run in PROCESSES processes (by default one for each core), whole modules at a time. The stacks of a test that
+# hangs are then printed by faulthandler, since pytest-timeout can't be heard. A selection runs in one process, where --pdb
+# and -s work.
+SIDE_BY_SIDE := -n $(PROCESSES) --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
 PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 SIM_PROGRAMS_ARGS ?= --seeds 0..499
@@ -189,7 +191,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv .venv-external $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -204,6 +206,9 @@ endef
 # Compiled here, because a node starts twice as fast with compiled modules, and some environments forbid writing them when
 # they are first imported.
 COMPILE := -m compileall -q ftray chaos
+# pip would use one core, and also compile the packages' own tests, which are a third of their code. Like pip, this ignores files
+# that do not compile.
+COMPILE_PACKAGES := -m compileall -qq -j 0 -x '/site-packages/.*/tests/'
 
 # Installs what .ci/lock/$(1).txt lists, each file checked against its hash, and this tree. Some packages come as source, and
 # pip installs for a moment what builds them: these constraints hold for that too (newer versions of pip know the second name).
@@ -211,11 +216,12 @@ define install_locked
 	$(call make_venv,$(VENV),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(VENV): installing what .ci/lock/$(1).txt lists"
 	@export PIP_CONSTRAINT=.ci/lock/build.txt PIP_BUILD_CONSTRAINT=.ci/lock/build.txt; \
-	$(VENV)/bin/python $(PIP_INSTALL) --use-pep517 --require-hashes -r .ci/lock/$(1).txt && \
+	$(VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-compile --require-hashes -r .ci/lock/$(1).txt && \
 	$(VENV)/bin/python $(PIP_INSTALL) --no-deps -e .
 	@said=$$($(VENV)/bin/python -m pip --disable-pip-version-check check) || { echo "$$said" >&2; \
 	    echo ".ci/lock does not have what pyproject.toml asks for: run 'make lock LOCK_ARGS='" >&2; exit 1; }
 	@$(VENV)/bin/python $(COMPILE)
+	@$(VENV)/bin/python $(COMPILE_PACKAGES) $(VENV)/lib || true
 endef
 
 # The stamps are older than these files after a change to them, and the installation is then done again.
@@ -238,7 +244,7 @@ $(KUBERNETES): pyproject.toml .ci/lock/kubernetes.txt .ci/lock/build.txt
 $(RAY)/.installed-ray: .ci/lock/ray.txt
 	$(call make_venv,$(RAY),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(RAY): installing what .ci/lock/ray.txt lists"
-	@$(RAY)/bin/python $(PIP_INSTALL) --require-hashes -r .ci/lock/ray.txt
+	@$(RAY)/bin/python $(PIP_INSTALL) --no-compile --require-hashes -r .ci/lock/ray.txt
 	@touch $@
 
 $(DOCS)/.installed-docs: .ci/lock/docs.txt
