@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
 from ftray.tasks.records import FunctionInfo, TaskRecord
@@ -235,4 +235,4 @@ class ActorCallsMachine(RuleBasedStateMachine):
 
 
 TestActorCalls = ActorCallsMachine.TestCase
-TestActorCalls.settings = settings(stateful_step_count=100)
+TestActorCalls.settings = sequences(steps=100)

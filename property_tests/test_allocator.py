@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.allocator import Allocator
 
@@ -26,7 +27,7 @@ def gap_around(pages: bytearray, start: int) -> int:
     return last - first
 
 
-@settings(max_examples=2 * settings().max_examples)
+@sequences(scale=2)
 @given(st.lists(st.one_of(st.integers(1, 20 * ALIGNMENT), st.integers(-60, 0)), min_size=20, max_size=120))
 def test_like_an_array_of_pages(steps: list[int]) -> None:
     """A positive step allocates that many bytes; another frees one of the live blocks."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from support.plugins.hypothesis_profiles import sequences, until_found
 
 from ftray.store.broadcast import REDIRECTS_MAX, Arrival, Requesters
 
@@ -155,6 +155,7 @@ class Spreading(RuleBasedStateMachine):
 
 
 TestSpreading = Spreading.TestCase
+TestSpreading.settings = sequences()
 
 
 class Lenient(Arrival):
@@ -171,9 +172,5 @@ class Deadlocked(Spreading):
 
 
 def test_a_planted_circle_is_found() -> None:
-    planted = settings(
-        max_examples=500, stateful_step_count=30, phases=[Phase.generate], derandomize=True,
-        suppress_health_check=list(HealthCheck), report_multiple_bugs=False,
-    )  # fmt: skip
     with pytest.raises(AssertionError, match="a deadlock|somebody waits for ever"):
-        run_state_machine_as_test(Deadlocked, settings=planted)
+        run_state_machine_as_test(Deadlocked, settings=until_found(500, steps=30))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.gcs.state.commands import BundlesReturned
 from ftray.ids import BUNDLE, bundle_resources, group_resource
@@ -225,3 +226,4 @@ def test_a_lease_in_any_bundle_of_a_group_ends_when_no_bundle_has_its_resources(
 
 
 TestLedger = Ledger.TestCase
+TestLedger.settings = sequences()

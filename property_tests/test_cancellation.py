@@ -11,6 +11,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.tasks.audit import check_tasks
 from ftray.tasks.dispatch import Lease, TaskDispatcher
@@ -207,3 +208,4 @@ class Cancelling(RuleBasedStateMachine):
 
 
 TestCancelling = Cancelling.TestCase
+TestCancelling.settings = sequences()

@@ -8,9 +8,9 @@ from collections import deque
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from support.plugins.hypothesis_profiles import sequences, until_found
 
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, LeaseTarget
@@ -226,15 +226,12 @@ class World(RuleBasedStateMachine):
 
 
 TestDemands = World.TestCase
+TestDemands.settings = sequences()
 
 
 def test_a_grant_that_is_not_noticed_starves_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """Planted: what was asked of a node is never withdrawn."""
     real = Demands.divide
     monkeypatch.setattr(Demands, "divide", lambda self: [each for each in real(self) if each.leases])
-    planted = settings(
-        max_examples=300, stateful_step_count=30, derandomize=True, phases=[Phase.generate],
-        suppress_health_check=list(HealthCheck), report_multiple_bugs=False,
-    )  # fmt: skip
     with pytest.raises((AssertionError, RecursionError)):  # or a lease is given back and granted without end
-        run_state_machine_as_test(World, settings=planted)
+        run_state_machine_as_test(World, settings=until_found(300, steps=30))

@@ -6,6 +6,7 @@ from collections.abc import Hashable
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.scheduling import draining as d
 
@@ -140,3 +141,4 @@ class DrainMachine(RuleBasedStateMachine):
 
 
 TestDrains = DrainMachine.TestCase
+TestDrains.settings = sequences()

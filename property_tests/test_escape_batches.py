@@ -8,6 +8,7 @@ from functools import partial
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.ids import PUT_INDEX
 from ftray.lineage.table import Lineage
@@ -134,6 +135,7 @@ class Escapes(RuleBasedStateMachine):
 
 
 TestEscapes = Escapes.TestCase
+TestEscapes.settings = sequences()
 
 
 def test_a_second_escape_of_a_held_put_waits_for_its_copy_too():

@@ -6,6 +6,7 @@ import itertools
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.ids import PUT_INDEX, return_id
 from ftray.lineage.references import LineageReferences
@@ -184,3 +185,4 @@ class Records(RuleBasedStateMachine):
 
 
 TestRecords = Records.TestCase
+TestRecords.settings = sequences()

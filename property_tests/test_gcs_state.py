@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import COMPACTED, GcsState
@@ -634,5 +634,5 @@ class GcsMachine(RuleBasedStateMachine):
         assert self.other.snapshot() == self.state.snapshot()
 
 
-GcsMachine.TestCase.settings = settings(stateful_step_count=40)
 TestGcsState = GcsMachine.TestCase
+TestGcsState.settings = sequences(steps=40)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.gcs.group_checks import actor_manager, blocked_group
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, Submit, ToNode
@@ -486,8 +486,8 @@ class Cluster(RuleBasedStateMachine):
             assert self.actors.placement.used(node.node_id).get("CPU", 0.0) == used
 
 
-Cluster.TestCase.settings = settings(stateful_step_count=40)
 TestGroupCluster = Cluster.TestCase
+TestGroupCluster.settings = sequences(steps=40)
 
 
 def test_a_group_is_repaired_on_a_draining_node_that_restarted() -> None:

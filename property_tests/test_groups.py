@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
@@ -430,5 +430,5 @@ class GroupMachine(RuleBasedStateMachine):
             assert {(each.node_id, each.attempt) for each in record.leftovers} == twin.left
 
 
-GroupMachine.TestCase.settings = settings(stateful_step_count=40)
 TestGroups = GroupMachine.TestCase
+TestGroups.settings = sequences(steps=40)

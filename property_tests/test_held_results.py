@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.tasks.held_results import HeldResults
 
@@ -47,3 +48,4 @@ class Results(RuleBasedStateMachine):
 
 
 TestResults = Results.TestCase
+TestResults.settings = sequences()

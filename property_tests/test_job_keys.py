@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.namespaces import HANDLES, JOB_KEYS
@@ -144,4 +144,4 @@ class JobKeys(RuleBasedStateMachine):
 
 
 TestJobKeys = JobKeys.TestCase
-TestJobKeys.settings = settings(stateful_step_count=40)
+TestJobKeys.settings = sequences(steps=40)

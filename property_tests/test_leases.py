@@ -6,8 +6,9 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.config import Config
 from ftray.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
@@ -218,7 +219,7 @@ class Model:
                 self.total = total
 
 
-@settings(max_examples=4 * settings().max_examples)
+@sequences(scale=4)
 @given(st.lists(events, min_size=20, max_size=80))
 def test_resources_are_conserved_and_demand_is_respected(sequence: list[tuple[Any, ...]]) -> None:
     model = Model()

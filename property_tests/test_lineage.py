@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from support.plugins.hypothesis_profiles import sequences, until_found
 
 from ftray.lineage.table import Lineage, LineageEntry
 
@@ -116,7 +116,9 @@ class Crowded(Tasks):
 
 
 TestTasks = Tasks.TestCase
+TestTasks.settings = sequences()
 TestCrowded = Crowded.TestCase
+TestCrowded.settings = sequences()
 
 
 def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,6 +129,5 @@ def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.M
             self._forget(found, gone)
 
     monkeypatch.setattr(Lineage, "_check", look)
-    planted = settings(max_examples=200, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)
     with pytest.raises(AssertionError):
-        run_state_machine_as_test(Tasks, settings=planted)
+        run_state_machine_as_test(Tasks, settings=until_found(200))

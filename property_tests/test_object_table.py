@@ -10,8 +10,9 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.records import UNSEALED, Created, Exists, Full, MemoryLocation, StoreError
 from ftray.store.table import ObjectTable
@@ -213,7 +214,7 @@ class Twin:
         assert stats.evictable_bytes == sum(len(one.pages) for one in self.live if one.cached) * P
 
 
-@settings(max_examples=4 * settings().max_examples)
+@sequences(scale=4)
 @given(st.lists(events, min_size=20, max_size=80))
 def test_like_a_list_of_generations(sequence: list[tuple[Any, ...]]) -> None:
     twin = Twin()

@@ -6,6 +6,7 @@ import itertools
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.durable.log import outgoing_calls
 from ftray.durable.log.outgoing_calls import Outgoing, OutgoingCalls
@@ -133,6 +134,7 @@ class Transfers(RuleBasedStateMachine):
 
 
 TestTransfers = Transfers.TestCase
+TestTransfers.settings = sequences()
 
 
 def task(number, size=10):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Profile, Work
 
@@ -116,6 +117,7 @@ class Servers(RuleBasedStateMachine):
 
 
 TestServers = Servers.TestCase
+TestServers.settings = sequences()
 PROFILE = Profile("", (), b"")
 ACTOR = Work(b"a", "f", True)
 

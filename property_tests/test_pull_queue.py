@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.pull_queue import PullQueue
 
@@ -76,3 +77,4 @@ class Pulls(RuleBasedStateMachine):
 
 
 TestPulls = Pulls.TestCase
+TestPulls.settings = sequences()

@@ -8,6 +8,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.models.recovery_world import World
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.exceptions import ObjectLostError, WorkerCrashedError
 from ftray.lineage.references import TASK_BYTES
@@ -105,4 +106,6 @@ class Failing(Recovering):
 
 
 TestRecovering = Recovering.TestCase
+TestRecovering.settings = sequences()
 TestFailing = Failing.TestCase
+TestFailing.settings = sequences()

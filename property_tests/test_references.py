@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from support.models.reference_world import Message, Violation, World, chain, circle, empty, twice
+from support.plugins.hypothesis_profiles import sequences, until_found
 
 from ftray.ownership.outbox import Outbox
 from ftray.ownership.references import (
@@ -222,7 +222,7 @@ class ReferencesWithHeirs(ReferencesWithBreaksAndCrashes):
             self.world.succeed(self.at(number), arrived)
 
 
-profile = settings(max_examples=max(100, settings().max_examples), stateful_step_count=50)
+profile = sequences(scale=2)
 TestReferences = References.TestCase
 TestReferences.settings = profile
 TestReferencesWithCrashes = ReferencesWithCrashes.TestCase
@@ -412,15 +412,5 @@ def test_planted_bug_is_caught(bug: type[Any], machine: type[References], openin
     attributes = {part: bug, "processes": 3, "openings": (opening,), "audit": False}
     canary = type("Canary", (machine,), attributes)
 
-    fixed = settings(
-        max_examples=4_000,
-        stateful_step_count=25,
-        derandomize=True,
-        database=None,
-        deadline=None,
-        phases=[Phase.generate],
-        report_multiple_bugs=False,
-        suppress_health_check=list(HealthCheck),
-    )
     with pytest.raises(Violation):
-        run_state_machine_as_test(canary, settings=fixed)
+        run_state_machine_as_test(canary, settings=until_found(4_000, steps=25))

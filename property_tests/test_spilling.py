@@ -17,8 +17,9 @@ from itertools import count
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.records import Created, CreatedFile, FileLocation, Full, Job, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import (
@@ -435,7 +436,7 @@ limits = st.builds(
 )
 
 
-@settings(max_examples=2 * settings().max_examples)
+@sequences(scale=2)
 @given(limits, st.lists(events, min_size=20, max_size=80))
 def test_like_memory_and_files(limit: Limits, sequence: list[tuple[Any, ...]]) -> None:
     twin = Twin(limit)

@@ -13,9 +13,9 @@ from collections import deque
 from functools import partial
 from types import SimpleNamespace
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.durable.node.replica import StateReplica
 from ftray.durable.replication import client as c
@@ -376,4 +376,4 @@ class Replication(RuleBasedStateMachine):
 
 
 TestReplication = Replication.TestCase
-TestReplication.settings = settings(max_examples=2 * settings().max_examples, stateful_step_count=30)
+TestReplication.settings = sequences(scale=2, steps=30)

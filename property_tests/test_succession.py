@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from support.models.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.succession.logic import machine, owners, phases, rebuilding, replication, roll_calls, takeover
 from ftray.succession.logic.node import NodeSuccession
@@ -53,7 +54,7 @@ class Cluster(RuleBasedStateMachine):
 
 
 TestCluster = Cluster.TestCase
-TestCluster.settings = settings(max_examples=2 * settings().max_examples, stateful_step_count=20)
+TestCluster.settings = sequences(scale=2, steps=20)
 
 
 @given(seeds)

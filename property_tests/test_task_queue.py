@@ -6,6 +6,7 @@ from itertools import count
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.tasks import queue as task_queue
 from ftray.tasks.dispatch import ClassQueue
@@ -85,3 +86,4 @@ class Queue(RuleBasedStateMachine):
 
 
 TestQueue = Queue.TestCase
+TestQueue.settings = sequences()

@@ -20,7 +20,9 @@ hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
 
-GC_THRESHOLDS = gc.get_threshold()
+DEFAULT_GC_THRESHOLDS = gc.get_threshold()
+GC_THRESHOLD = 50_000
+"""Models and simulations allocate many small objects, and would spend a tenth of their time in the collector."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,14 +42,19 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     Without this, simulations take several times as long in a run of all tests as alone."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
+    gc.set_threshold(GC_THRESHOLD)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _freeze_what_stays() -> None:
-    """The same for what earlier modules have imported and cached: many tests collect garbage several times."""
+def _tune_garbage_collector(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Freezes what earlier modules have imported and cached, since many tests collect garbage several times. In an
+    integration test this process is a driver, which collects as often as a user's does."""
     gc.collect()
     gc.freeze()
+    if request.node.nodeid.startswith(("tests/integration/", "tests/external/")):
+        gc.set_threshold(*DEFAULT_GC_THRESHOLDS)
+    yield
+    gc.set_threshold(GC_THRESHOLD)
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,13 @@ from __future__ import annotations
 
 import os
 
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture.providers import AVAILABLE_PROVIDERS
+
+INDEPENDENT = "independent"
+"""Hypothesis's own generator under another name. The engine mutates earlier examples only for its default backend."""
+AVAILABLE_PROVIDERS[INDEPENDENT] = AVAILABLE_PROVIDERS["hypothesis"]
+SEQUENCES = 20
 
 
 def load() -> None:
@@ -23,3 +29,26 @@ def load() -> None:
     if name == "thorough":
         # A hundred times as many examples do not fit the usual limit of 60 s for a test.
         os.environ.setdefault("PYTEST_TIMEOUT", "6000")
+
+
+def sequences(scale: int = 1, steps: int = 50) -> settings:
+    """Settings for a state machine, or for a test that draws a long list of events. `scale` multiplies the examples.
+
+    By default, most examples are copies of the previous one with one part repeated, which rarely leads such a test to a
+    new state. Independent examples find planted mistakes in a third as many runs, so short searches draw only those.
+    """
+    if settings.default is settings.get_profile("thorough"):
+        return _sequences("hypothesis", scale * settings.default.max_examples, steps)
+    return _sequences(INDEPENDENT, scale * SEQUENCES, steps)
+
+
+def until_found(examples_max: int, steps: int = 50) -> settings:
+    """Settings for a state machine with a planted mistake: the same examples in each run, and no shrinking."""
+    base = _sequences(INDEPENDENT, examples_max, steps)
+    return settings(base, derandomize=True, database=None, phases=[Phase.generate], report_multiple_bugs=False)
+
+
+def _sequences(backend: str, examples: int, steps: int) -> settings:
+    return settings(
+        backend=backend, max_examples=examples, stateful_step_count=steps, suppress_health_check=list(HealthCheck)
+    )

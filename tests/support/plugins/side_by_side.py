@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import random
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -28,15 +29,25 @@ def register(config: pytest.Config) -> None:
         config.pluginmanager.register(sys.modules[__name__], __name__)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, pytest.CollectReport, object]:
+    """Each process imports the modules in an order of its own. In a fresh clone, it then finds many of them compiled by
+    the others, and compiling is most of the work of collecting."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and hasattr(collector.config, "workerinput"):
+        random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
+    return report
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Processes speak of tests by name. Modules with slow tests go first, so that none is left with a long one at the
-    end."""
+    """All processes need the same names of tests, in the same order. Modules with slow tests go first, so that no
+    process is left with a long one at the end."""
     for item in items:
         if " at 0x" in item.nodeid:
             raise pytest.UsageError(f"{item.nodeid}: the address in its name changes; give the parameters other ids")
     if hasattr(config, "workerinput"):
         long = {item.path for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: item.path not in long)
+        items.sort(key=lambda item: (item.path not in long, item.path))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
