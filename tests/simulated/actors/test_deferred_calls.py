@@ -6,8 +6,8 @@ import signal
 import time
 
 import pytest
-from simulated.lineage.test_lineage import SIZE, SPOT, add_spot, attempt, finished, get
 from support.processes import wait_for_file
+from support.simulated.lineage import SIZE, SPOT, add_spot, attempt, finished, get
 from support.simulation import simulated
 
 import ftray

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from simulated.checkpoints.test_checkpointed_tasks import (
+from support.fake_bucket import EXPIRED, FakeBucket, always
+from support.processes import check_drained, wait_until
+from support.simulated.checkpoints import (
     FOLDER,
     LARGE,
     draw,
@@ -14,8 +16,6 @@ from simulated.checkpoints.test_checkpointed_tasks import (
     warnings_logged,
     zeros,
 )
-from support.fake_bucket import EXPIRED, FakeBucket, always
-from support.processes import check_drained, wait_until
 from support.simulation import simulated
 
 import ftray

@@ -4,55 +4,18 @@ from __future__ import annotations
 
 import concurrent.futures.thread  # noqa: F401  # for fsspec: it cannot be imported first inside a simulation
 import dataclasses
-import logging
 import time
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from support.processes import wait_until
+from support.simulated.checkpoints import FOLDER, LARGE, draw, head, note, ran, restart, same, warnings_logged, zeros
 from support.simulation import simulated
 
 import ftray
 from ftray import system
-from ftray.api.startup import joining
 from ftray.exceptions import CheckpointError, TaskCancelledError
-from ftray.sim.cluster.nodes import TOKEN
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
-
-FOLDER = "/checkpoints"
-LARGE = 200_000
-
-
-def restart(cluster, location=FOLDER):
-    """Ends the driver's job, and begins another."""
-    joining.leave(get_core(), node_ends=False)
-    info = {**cluster.world.cluster.home.node.ready(), "token": TOKEN}
-    joining.join(info, "simulated", True, 10.0, checkpoint_dir=location)
-
-
-def note(path, word):
-    with Path(path, "ran").open("a") as file:
-        file.write(f"{word} ")
-
-
-def ran(path):
-    """What has run since the last call."""
-    file = Path(path, "ran")
-    words = sorted(file.read_text().split()) if file.exists() else []
-    file.write_text("")
-    return words
-
-
-@contextmanager
-def warnings_logged(logger="ftray.checkpoints"):
-    handler = logging.Handler()
-    found = []
-    handler.emit = lambda record: found.append(record.getMessage())
-    logging.getLogger(logger).addHandler(handler)
-    yield found
 
 
 def damage(cluster):
@@ -67,29 +30,6 @@ def delete(function):
     from ftray.checkpoints.locations import open_storage
 
     delete_checkpoints(open_storage(FOLDER), [function])
-
-
-@ftray.remote(checkpoint=True)
-def draw(path, size=8):
-    note(path, "draw")
-    return system.urandom(size)
-
-
-@ftray.remote(checkpoint=True)
-def zeros(path, size):
-    note(path, "zeros")
-    return bytes(size)
-
-
-@ftray.remote(checkpoint=True)
-def head(path, data):
-    note(path, "head")
-    return (ftray.get(data[0]) if isinstance(data, list) else data)[:8]
-
-
-@ftray.remote
-def same(value):
-    return value
 
 
 @pytest.mark.parametrize("location", [FOLDER, "memory://simulated"])

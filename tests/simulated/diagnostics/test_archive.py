@@ -5,15 +5,14 @@ from __future__ import annotations
 import time
 
 from support.processes import wait_until
+from support.simulated.history import connect
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
 from ftray import system
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.logs import ClusterLogs, LogFile
 from ftray.admin.metrics import utilization
 from ftray.raylet.admin.archive import SILENCE_MS
-from ftray.sim.cluster.nodes import TOKEN
 from ftray.wire.metrics import SAMPLE_INTERVAL_S
 from ftray.wire.node_queries import FollowArchive
 
@@ -22,11 +21,6 @@ from ftray.wire.node_queries import FollowArchive
 def say(text):
     system.write(1, text)
     return system.getpid()
-
-
-def connect(cluster):
-    heads = tuple(f"tcp:{host.machine.address}:{host.spec.port}" for host in cluster.world.cluster.heads)
-    return ClusterConnection(ClusterAddress(heads, bytes.fromhex(TOKEN), tls_dir=""))
 
 
 def wait_for_death(node_id):

@@ -7,15 +7,14 @@ import time
 
 import pytest
 from support.processes import wait_until
+from support.simulated.history import connect, outcomes, settled
 from support.simulation import id_of, simulated
 
 import ftray
 from ftray import system
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.history import failed_tasks, incidents, job_outcomes, read_history
+from ftray.admin.history import failed_tasks, job_outcomes
 from ftray.exceptions import ActorDiedError, ObjectLostError, WorkerCrashedError
 from ftray.history import storage
-from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
 
@@ -52,22 +51,6 @@ class Counter:
 @ftray.remote
 def fail(number):
     raise ValueError(f"number {number}")
-
-
-def connect(cluster):
-    heads = tuple(f"tcp:{each.machine.address}:{each.spec.port}" for each in cluster.world.cluster.heads)
-    return ClusterConnection(ClusterAddress(heads, bytes.fromhex(TOKEN)))
-
-
-def settled(cluster):
-    """The incidents, oldest first, once all that has happened is stored."""
-    time.sleep(5)
-    with connect(cluster) as connection:
-        return incidents(read_history(connection))[::-1]
-
-
-def outcomes(incident):
-    return {kind: count for loss in incident["losses"] for kind, count in loss["outcomes"].items()}
 
 
 def start_tasks(folder, count, **options):

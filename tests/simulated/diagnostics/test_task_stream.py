@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 import time
 
-from simulated.diagnostics.test_archive import connect
 from support.processes import wait_until
+from support.simulated.history import connect
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray

@@ -9,7 +9,20 @@ import time
 from functools import partial
 
 import pytest
-from support.processes import entries_left, wait_for_file, wait_for_none, wait_until
+from support.processes import entries_left, wait_for_none, wait_until
+from support.simulated.durable_actors import (
+    LARGE,
+    LOGS,
+    SPOT,
+    Deaf,
+    Ledger,
+    add_spot,
+    die,
+    get,
+    inject,
+    ledger,
+    place_of,
+)
 from support.simulation import id_of, simulated
 
 import ftray
@@ -20,89 +33,6 @@ from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
-
-SPOT = {"resources": {"spot": 0.01}}
-LARGE = 300_000
-LOGS = pytest.mark.parametrize("every", [None, 7])
-
-
-def get(refs):
-    return ftray.get(refs, timeout=120)
-
-
-def die():
-    system.kill(system.getpid(), signal.SIGKILL)
-
-
-class Ledger:
-    def __init__(self):
-        self.entries = []
-        self.kept = None
-
-    def add(self, entry):
-        self.entries.append(entry)
-        return len(self.entries)
-
-    def read(self):
-        return self.entries
-
-    def where(self):
-        return ftray.get_runtime_context().get_node_id(), system.getpid()
-
-    def add_or_die(self, entry):
-        self.entries.append(entry)
-        if entry == "poison":
-            die()
-
-    def add_or_spoil(self, entry):
-        self.entries.append((x for x in ()) if entry == "generator" else entry)
-
-    def add_and_raise(self, entry):
-        self.entries.append(entry)
-        raise KeyError(len(self.entries))
-
-    def add_large(self):
-        return self.add("large"), bytes(LARGE)
-
-    def stream(self, count):
-        for number in range(count):
-            yield self.add(number)
-
-    def hold(self, path):
-        wait_for_file(path)
-
-    def keep(self, value):
-        self.kept = value
-
-    def keep_own(self):
-        self.kept = [ftray.put("small"), ftray.put(bytes(LARGE)), slowly.remote("result")]
-
-    def kept_value(self):
-        return self.kept
-
-    def leave(self):
-        ftray.actor.exit_actor()
-
-
-@ftray.remote(num_cpus=0)
-def slowly(value):
-    time.sleep(1)
-    return value
-
-
-def add_spot(cluster):
-    return cluster.add_node(1, resources={"spot": 1})
-
-
-def ledger(cluster, spots=2, **options):
-    for _ in range(spots):
-        add_spot(cluster)
-    return ftray.remote(durable=True, **SPOT, **options)(Ledger).remote()
-
-
-def place_of(cluster, actor):
-    node_id, pid = get(actor.__ftray_call__.remote(Ledger.where))
-    return next(host for host in cluster.nodes if id_of(host) == node_id), cluster.process(node_id, pid)
 
 
 def stored_replies(instance):
@@ -125,22 +55,6 @@ class Writer:
     def write_and_die(self, actor):
         get([actor.add.remote(0) for _ in range(5)])
         die()
-
-
-def inject(cluster, kind, host, process):
-    if kind == "worker":
-        process.send_signal(signal.SIGKILL)
-    elif kind == "node":
-        cluster.kill_node(host)
-    elif kind == "drain":
-        cluster.drain(host)
-    else:
-        here = host.machine
-        there = cluster.world.cluster.home.machine
-        host.expects_exit = True
-        cluster.world.cluster.network.cut([(here, there), (there, here)])
-        time.sleep(3)
-        cluster.kill_node(host)
 
 
 @LOGS
@@ -202,17 +116,6 @@ def test_lost_replies_of_all_kinds_are_sent_again(cluster, every):
         get(raised)
     assert (get(large)[0], get(list(items)), get(pair[0])) == (2, [3, 4], 5)
     assert get(actor.read.remote()) == ["x", "large", 0, 1, "large"]
-
-
-class Deaf:
-    """Drops the replies on a channel."""
-
-    def __init__(self, handler):
-        self.on_closed = handler.on_closed
-        self.heard = 0
-
-    def on_message(self, link, message, payload):
-        self.heard += 1
 
 
 @simulated(nodes=0)

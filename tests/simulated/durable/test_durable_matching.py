@@ -8,9 +8,8 @@ import time
 from functools import partial
 
 import pytest
-from simulated.durable.test_durable_actors import LARGE, die, get
-from simulated.durable.test_durable_outbox import assert_logs_empty, warnings_in
 from support.processes import wait_for_file
+from support.simulated.durable_actors import LARGE, assert_logs_empty, die, get, warnings_in
 from support.simulation import simulated
 
 import ftray

@@ -7,8 +7,21 @@ import signal
 import time
 
 import pytest
-from simulated.durable.test_durable_actors import LARGE, LOGS, SPOT, add_spot, die, get, inject, place_of, slowly
 from support.processes import wait_for_file, wait_until
+from support.simulated.durable_actors import (
+    LARGE,
+    LOGS,
+    SPOT,
+    Account,
+    add_spot,
+    assert_logs_empty,
+    die,
+    get,
+    inject,
+    place_of,
+    slowly,
+    warnings_in,
+)
 from support.simulation import simulated
 
 import ftray
@@ -33,41 +46,6 @@ def die_once(path):
         die()
 
 
-class Account:
-    def __init__(self, balance=100):
-        self.balance = balance
-        self.deposits = []
-        self.kept = []
-
-    def deposit(self, amount, note=None):
-        self.balance += amount
-        self.deposits.append(amount)
-        return len(self.deposits)
-
-    def send(self, other, *amounts):
-        for amount in amounts:
-            self.balance -= amount
-            other.deposit.remote(amount)
-
-    def send_and_keep(self, other, amount):
-        self.balance -= amount
-        self.kept.append(other.deposit.remote(amount))
-        return self.kept[-1:]
-
-    def settle(self):
-        return get(self.kept)
-
-    def hold(self, path):
-        wait_for_file(path)
-
-    def run(self, function, *args):
-        return function(self, *args)
-
-    @ftray.method(read_only=True)
-    def read(self):
-        return self.balance, self.deposits
-
-
 def accounts(cluster, count=2, spots=2, **options):
     cluster.add_node(1, resources={"steady": 1})
     for _ in range(spots):
@@ -77,21 +55,6 @@ def accounts(cluster, count=2, spots=2, **options):
     made = [remote.options(**SPOT).remote(), *(others.remote() for _ in range(count - 1))]
     get([account.read.remote() for account in made])
     return made
-
-
-def log_of(instance):
-    log = get_core().execution.state.actor._log
-    tables = log.outgoing, log.functions, log.early, log.begun
-    return [len(table.items) for table in tables], sum(bool(log.callers[to].channel) for to, _ in log.replies.values())
-
-
-def assert_logs_empty(*actors):
-    for actor in actors:
-        wait_until(lambda a=actor: get(a.__ftray_call__.remote(log_of)) == ([0, 0, 0, 0], 0), 10, "the log empties")
-
-
-def warnings_in(cluster, text):
-    return [line for line in cluster.world.sim.log if text in line]
 
 
 @FAULTS

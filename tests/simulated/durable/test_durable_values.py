@@ -7,10 +7,22 @@ import signal
 import time
 
 import pytest
-from simulated.durable.test_durable_actors import LARGE, LOGS, SPOT, add_spot, get, inject, ledger, place_of, slowly
-from simulated.durable.test_durable_outbox import Account, assert_logs_empty, warnings_in
-from simulated.durable.test_held_state import cycle_power
 from support.processes import wait_until
+from support.simulated.committed_state import cycle_power
+from support.simulated.durable_actors import (
+    LARGE,
+    LOGS,
+    SPOT,
+    Account,
+    add_spot,
+    assert_logs_empty,
+    get,
+    inject,
+    ledger,
+    place_of,
+    slowly,
+    warnings_in,
+)
 from support.simulation import id_of, simulated
 
 import ftray

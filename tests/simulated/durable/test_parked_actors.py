@@ -9,9 +9,9 @@ import sys
 import time
 
 import pytest
-from simulated.durable.test_held_state import cycle_power, files_of, power_off
-from simulated.heads.test_restore import KillsLeader, simulated_backups  # noqa: F401
 from support.processes import wait_until
+from support.simulated.backups import KillsLeader, simulated_backups  # noqa: F401
+from support.simulated.committed_state import cycle_power, files_of, power_off
 from support.simulation import id_of, simulated
 
 import ftray

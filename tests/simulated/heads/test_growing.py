@@ -6,8 +6,8 @@ import random
 import time
 
 import pytest
-from simulated.durable.test_held_state import LIMIT_S, Checked, cycle_power
 from support.processes import wait_until
+from support.simulated.committed_state import LIMIT_S, Checked, cycle_power
 from support.simulation import simulated
 
 import ftray

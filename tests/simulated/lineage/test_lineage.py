@@ -7,6 +7,7 @@ import time
 
 import pytest
 from support.processes import wait_until
+from support.simulated.lineage import LIMIT_S, SIZE, SPOT, add_spot, attempt, finished, get
 from support.simulation import id_of, simulated
 
 import ftray
@@ -15,31 +16,10 @@ from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.heavy
 
-LIMIT_S = 30.0
-SIZE = 240_000
-SPOT = {"resources": {"spot": 1}, "num_cpus": 0}
-
-
-def add_spot(cluster, count=1):
-    return cluster.add_node(2, resources={"spot": count})
-
 
 def replace(cluster, node, count=1):
     cluster.kill_node(node)
     return add_spot(cluster, count)
-
-
-def get(refs):
-    return ftray.get(refs, timeout=LIMIT_S)
-
-
-def finished(ref):
-    assert ftray.wait([ref], fetch_local=False, timeout=LIMIT_S)[0]
-    return ref
-
-
-def attempt():
-    return ftray.get_runtime_context().get_attempt_number()
 
 
 @ftray.remote(**SPOT)

@@ -7,8 +7,8 @@ import signal
 import time
 
 import pytest
-from simulated.checkpoints.test_checkpointed_tasks import warnings_logged
 from support.processes import wait_for_file, wait_until
+from support.simulated.checkpoints import warnings_logged
 from support.simulation import id_of, simulated
 
 import ftray

@@ -6,8 +6,8 @@ import logging
 import time
 
 import pytest
-from simulated.durable.test_held_state import cycle_power, files_of
 from support.processes import wait_until
+from support.simulated.committed_state import cycle_power, files_of
 from support.simulation import simulated
 
 import ftray

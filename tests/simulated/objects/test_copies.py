@@ -6,6 +6,7 @@ import time
 
 import pytest
 from support.processes import wait_for_file, wait_until
+from support.simulated.copies import LIMIT_S, PLACES, THERE, copy_hosts, expect_copies, hosts, isolate
 from support.simulation import id_of, simulated
 
 import ftray
@@ -18,9 +19,6 @@ from ftray.wire.placement import DRIVER_NODE_LABEL
 pytestmark = pytest.mark.heavy
 
 SIZE = 300_000
-THERE = {"resources": {"place": 1}, "num_cpus": 0}
-PLACES = {"place": 8}
-LIMIT_S = 120.0
 
 
 def value(number=1, size=SIZE):
@@ -38,34 +36,8 @@ def make(path, size=SIZE):
     return value(size=size)
 
 
-def hosts(cluster):
-    return [*cluster.world.cluster.heads, *cluster.nodes]
-
-
-def copy_hosts(cluster, ref):
-    """The nodes that have a pinned copy."""
-    object_id = ref if isinstance(ref, bytes) else ref.binary()
-    running = [host for host in hosts(cluster) if host.running]
-    return [host for host in running if host.node.raylet.store.table.owner_of_primary(object_id) is not None]
-
-
-def expect_copies(cluster, ref, count):
-    object_id = ref if isinstance(ref, bytes) else ref.binary()
-    wait_until(lambda: len(copy_hosts(cluster, object_id)) == count, LIMIT_S, f"{count} copies")
-    time.sleep(1)
-    assert len(copy_hosts(cluster, object_id)) == count
-
-
 def ready(*refs):
     assert not ftray.wait(list(refs), num_returns=len(refs), timeout=LIMIT_S, fetch_local=False)[1]
-
-
-def isolate(cluster, host):
-    network = cluster.world.cluster.network
-    pairs = [(host.machine, other.machine) for other in hosts(cluster) if other is not host]
-    directions = [*pairs, *(pair[::-1] for pair in pairs)]
-    network.cut(directions)
-    return lambda: network.heal(directions)
 
 
 @simulated(nodes=3)

@@ -11,12 +11,12 @@ import signal
 from functools import partial
 
 import pytest
-from simulated.durable import test_durable_actors as durable
-from simulated.objects import test_copies as copies
-from simulated.succession import test_owner_crashes as owners
+from simulated.succession import test_owner_crashes as crashes
 from simulated.tasks import test_broken_channels as channels
 from support.plants.replanted_bugs import BUGS
 from support.processes import wait_for_file, wait_until
+from support.simulated import copies, owners
+from support.simulated import durable_actors as durable
 from support.simulation import TIMEOUT_S, id_of, simulated
 from unit.worker import test_worker_liveness as liveness
 
@@ -113,8 +113,8 @@ REGRESSION_TESTS = {
     "d4f55a7c": (test_a_prefetch_to_no_node_completes, "TimeoutError ended"),
     "a40767e3": (test_the_copies_of_a_released_item_that_a_backup_replays_are_freed, "released: objects with copies"),
     "4d7dead4": (test_a_replaced_durable_actor_releases_the_references_in_its_unread_reply, "not yet acknowledged"),
-    "ff96ae04": (owners.test_a_successor_starts_where_an_earlier_one_has_left_its_socket, "Address already in use"),
-    "ebe3da3a": (owners.test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments, "its owner freed it"),
+    "ff96ae04": (crashes.test_a_successor_starts_where_an_earlier_one_has_left_its_socket, "Address already in use"),
+    "ebe3da3a": (crashes.test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments, "its owner freed it"),
     "551a6109": (
         partial(channels.test_an_actor_releases_the_references_in_a_reply_that_was_never_read, retries=0),
         "s: the actor releases the reference",

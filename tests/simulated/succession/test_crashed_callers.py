@@ -8,8 +8,8 @@ import time
 
 import pytest
 import trio
-from simulated.succession.test_owner_crashes import LARGE, Maker, crash, get, wait_until_nothing_is_left
 from support.processes import wait_until
+from support.simulated.owners import LARGE, Maker, crash, get, wait_until_nothing_is_left
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray

@@ -5,9 +5,16 @@ from __future__ import annotations
 import time
 
 import pytest
-from simulated.succession.test_owner_crashes import LARGE, get, maker_on_new_node, successor_of, wait_until_held
-from simulated.succession.test_successor_tasks import count_run, replace_owner
 from support.processes import wait_until
+from support.simulated.owners import (
+    LARGE,
+    count_run,
+    get,
+    maker_on_new_node,
+    replace_owner,
+    successor_of,
+    wait_until_held,
+)
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray

@@ -7,19 +7,21 @@ import signal
 import time
 
 import pytest
-from simulated.succession.test_owner_crashes import (
+from support.processes import wait_until
+from support.simulated.owners import (
     LARGE,
     Keeper,
     Maker,
+    count_run,
     crash,
     get,
     make,
     maker_on_new_node,
+    replace_owner,
     same,
     successor_of,
     wait_until_held,
 )
-from support.processes import wait_until
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
@@ -32,11 +34,6 @@ from ftray.exceptions import (
 from ftray.sim.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
-
-
-def count_run(runs):
-    runs.write_text(runs.read_text() + "x")
-    return len(runs.read_text())
 
 
 def wait_for_run(runs, number):
@@ -126,15 +123,6 @@ def test_a_successor_makes_the_shared_input_of_results_that_were_lost_before_its
         wait_until(lambda: node.node.raylet.peers.suspicion.suspects, TIMEOUT_S, "the node is suspect")
     crash(cluster, maker)
     assert [get(ref)[0] for ref in refs] == [2] * 4
-
-
-def replace_owner(cluster, node, maker, how):
-    if how == "crash":
-        crash(cluster, maker)
-    elif how == "exit":
-        ftray.wait([maker.run.remote(lambda _: ftray.exit_actor())])
-    else:
-        cluster.drain(node, deadline_s=1.0)
 
 
 @pytest.mark.parametrize("how", ["crash", "exit", "drain"])

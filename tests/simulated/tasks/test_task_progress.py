@@ -6,8 +6,8 @@ import errno
 import time
 
 import pytest
-from simulated.checkpoints.test_checkpointed_tasks import warnings_logged
 from support.processes import wait_for_file
+from support.simulated.checkpoints import warnings_logged
 from support.simulation import simulated
 
 import ftray

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 import pytest
-from simulated.diagnostics.test_history import outcomes, settled
 from support.processes import wait_for_text
+from support.simulated.history import outcomes, settled
 from support.simulation import id_of, simulated
 
 import ftray

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from unit.gcs.test_managers import DRIVER, JOB, N1, N2, N3, A, B, Leader
+from support.gcs.manager_leader import DRIVER, JOB, N1, N2, N3, A, B, Leader
 
 from ftray.admin.restore_plan import plan_restore
 from ftray.gcs.state import commands as c
