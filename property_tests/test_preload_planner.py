@@ -11,7 +11,8 @@ from ftray.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Prof
 SERVERS_MAX = 2
 IDLE_MS = 60_000
 BYTES_MAX = 100
-profiles = st.builds(Profile, st.sampled_from(["", "other"]), st.just(()), st.sampled_from([b"a", b"b"]))
+preloaded = st.sampled_from([(), (), ("named",)])
+profiles = st.builds(Profile, st.sampled_from(["", "other"]), st.just(()), st.sampled_from([b"a", b"b"]), preloaded)
 modules = st.lists(st.sampled_from(["numpy", "numpy.random", "torch", "polars", "named"]), max_size=3).map(tuple)
 works = st.builds(Work, st.sampled_from([b"a", b"b"]), st.sampled_from("fg"), st.booleans(), st.just(()) | modules)
 
