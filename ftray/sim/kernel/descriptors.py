@@ -223,8 +223,16 @@ class EpollSet(Description):
 
     def check(self, description: Description) -> None:
         if description.events() & self.interest[description][1]:
-            self._candidates[description] = None
-            self.changed()
+            self.add_candidate(description)
+
+    def add_candidate(self, description: Description) -> None:
+        """Does what `changed` does. This set is now readable, so the sets that watch it need not look into it."""
+        self._candidates[description] = None
+        for thread in self.waiters:
+            thread.wake()
+        for watcher in self.watchers:
+            if watcher.interest[self][1] & POLLIN:
+                watcher.add_candidate(self)
 
     def events(self) -> int:
         interest = self.interest

@@ -76,7 +76,8 @@ class KernelThread:
     def wake(self) -> None:
         """Makes the thread runnable. It checks again what it was waiting for."""
         if self._wakeup is None:
-            self._wakeup = self.scheduler.sim.later(self.process.wake_delay_ms(), self._resume)
+            sim = self.scheduler.sim
+            self._wakeup = sim.at(sim.now_ms + self.process.wake_delay_ms(), self._resume)
 
     def suspend(self, deadline_ms: float | None) -> None:
         """Blocks the running thread until it is woken, or until shortly after the deadline."""
@@ -107,29 +108,38 @@ class KernelThread:
         scheduler.spins = 0
         self.greenlet.switch()
         running.thread = scheduler.idle
+        self._save()
+
+    def _save(self) -> None:
+        """Takes from the interpreter what Python keeps per thread."""
+        used = []
+        for live in filter(None, self.scheduler.thread_locals):
+            used.append((live, live.copy()))
+            live.clear()
         loop = asyncio._get_running_loop()
-        hooks = sys.get_asyncgen_hooks()
-        used = [(each, each.copy()) for each in scheduler.thread_locals if each]
-        if used or loop is not None or hooks != _NO_HOOKS:
-            self._saved = used, loop, _swap_task(loop, None), hooks
-            for each, _ in used:
-                each.clear()
+        task = None
+        if loop is not None:
+            task = _swap_task(loop, None)
             asyncio._set_running_loop(None)
+        hooks = sys.get_asyncgen_hooks()
+        if used or loop is not None or hooks != _NO_HOOKS:
+            self._saved = used, loop, task, hooks
             sys.set_asyncgen_hooks(None, None)
 
     def _restore(self, saved: _SavedLocals, loop: Any, task: Any, hooks: Any) -> None:
         self._saved = None
         for live, values in saved:
             live.update(values)
-        asyncio._set_running_loop(loop)
-        _swap_task(loop, task)
+        if loop is not None:
+            asyncio._set_running_loop(loop)
+            _swap_task(loop, task)
         sys.set_asyncgen_hooks(*hooks)
 
 
 def _swap_task(loop: Any, task: Any) -> Any:
     """From Python 3.14 on, asyncio keeps the running task per thread, and no longer per loop."""
     tasks: Any = asyncio.tasks
-    return tasks._swap_current_task(loop, task) if loop is not None and sys.version_info >= (3, 14) else None
+    return tasks._swap_current_task(loop, task) if sys.version_info >= (3, 14) else None
 
 
 class Scheduler:
