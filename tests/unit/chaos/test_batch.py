@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +21,13 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
 
     def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
         commands.append(command)
-        code = "print('what went wrong'); raise SystemExit(1)" if "heads" in command else ""
-        return real([sys.executable, "-S", "-c", code], **options)
+        code = "echo what went wrong; exit 1" if "heads" in command else ""
+        if not code:
+            del options["preexec_fn"]  # With it, each start would copy this large process.
+        return real(["sh", "-c", code], **options)
 
     monkeypatch.setattr(subprocess, "Popen", start)
+    monkeypatch.setattr(batch, "POLL_S", 0.001)
     return commands
 
 

@@ -15,7 +15,7 @@ from ftray.chaos.report import files
 from ftray.chaos.verdicts.diagnosis import Callee, Finding, Hit, diagnose
 from ftray.chaos.verdicts.facts import Fact, Facts, settled
 from ftray.chaos.verdicts.judge import Judge, Trial
-from ftray.chaos.verdicts.observation import KEPT_LINES, Observation, content_of, log_of
+from ftray.chaos.verdicts.observation import Observation, content_of, log_of
 from ftray.exceptions import CHAOS_VARIABLE, DeathCause
 
 HIT = Hit("a worker was killed", (Callee("add"),))
@@ -159,13 +159,15 @@ def test_runs_that_no_fault_struck_prove_nothing() -> None:
     assert (judge.check().verdict, judge.diagnosis()) == ("undecided", None)
 
 
-def test_a_long_text_is_kept_in_part_and_compared_in_full() -> None:
-    lines = [f"row {number}" for number in range(3 * KEPT_LINES)]
+def test_a_long_text_is_kept_in_part_and_compared_in_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    kept = 500
+    monkeypatch.setattr("ftray.chaos.verdicts.observation.KEPT_LINES", kept)
+    lines = [f"row {number}" for number in range(3 * kept)]
     text = "\n".join(lines)
     content = content_of(text)
-    assert (len(content.lines), content.omitted, content.lines[-1]) == (2 * KEPT_LINES, KEPT_LINES, lines[-1])
+    assert (len(content.lines), content.omitted, content.lines[-1]) == (2 * kept, kept, lines[-1])
     assert content_of(text[at : at + 777].encode() for at in range(0, len(text), 777)) == content
-    assert judged([text], text.replace("row 7000\n", "row 7001\n")).check().verdict == "failed"
+    assert judged([text], text.replace("row 700\n", "row 701\n")).check().verdict == "failed"
     assert judged([text, "\n".join(lines[::-1])], "\n".join(sorted(lines))).check().verdict == "held"
     timed = [f"{text}\n30 in 1 s", f"{text}\n30 in 2 s"]
     assert judged(timed, "\n".join([*sorted(lines), "30 in 3 s"])).check().verdict == "undecided"

@@ -219,7 +219,7 @@ def test_no_cluster_is_exit_code_3_with_and_without_json(arguments: list[str]) -
 
 def test_a_wrong_port_is_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FTRAY_TOKEN", "ab" * 32)
-    monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.1)
     result = run("status", "--address", "127.0.0.1:1")
     assert result.exit_code == 3
     assert "check the address and its port" in result.stderr
@@ -445,9 +445,12 @@ def short_root(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield root
 
 
-def test_a_session_that_does_not_answer_is_found_but_fails_the_command(short_root: str) -> None:
+def test_a_session_that_does_not_answer_is_found_but_fails_the_command(
+    short_root: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from ftray.cli.find import find_cluster
 
+    monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.1)
     root = short_root
     folder = session_module.create_session(root)
     session_module.write_token(folder, TOKEN)

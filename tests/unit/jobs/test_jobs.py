@@ -187,7 +187,7 @@ def test_only_the_exit_codes_of_signals_count_as_kills() -> None:
     assert [code for code in (-9, 0, 1, 128, 137, 143, 200, 254, 255) if was_killed(code)] == [-9, 137, 143]
 
 
-@pytest.mark.parametrize("text", ["- a list", "a: [", "a: !!python/name:os.getpid", "[" * 5_000])
+@pytest.mark.parametrize("text", ["- a list", "a: [", "a: !!python/name:os.getpid", "[\n" * 5_000])
 def test_a_bad_environment_file_is_named(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.yaml").write_text(text)
     with pytest.raises(ValueError, match=r"a\.yaml: it "):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import tomllib
 from pathlib import Path
@@ -18,6 +19,7 @@ def without_code(text: str) -> str:
     return re.sub(r"(?ms)^```.*?^```|`[^`\n]*`", "", text)
 
 
+@functools.cache
 def anchors(page: Path) -> set[str]:
     """Those that a heading has, as sites that show Markdown make them."""
     headings = re.findall(r"(?m)^#+ (.+)$", re.sub(r"(?ms)^```.*?^```", "", page.read_text("utf-8")))
@@ -31,7 +33,7 @@ def test_links_lead_to_files_and_headings(page: Path) -> None:
         if not ELSEWHERE.match(link):
             path, _, anchor = link.partition("#")
             target = (page.parent / path) if path else page
-            if not target.exists() or (anchor and anchor not in anchors(target)):
+            if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
                 wrong.append(link)
     assert not wrong
 

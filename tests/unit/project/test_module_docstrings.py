@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import ast
+import functools
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 TREES = ("ftray", "chaos", "fuzz", "tests", "property_tests", ".ci")
+OPENS_WITH_TEXT = re.compile(r'"""[^\s"\\]')
 
 
 def lacks_docstring(source: str) -> bool:
     """Whether a module has code and yet does not begin with a docstring."""
+    if OPENS_WITH_TEXT.match(source):  # Parsing every module would take seconds.
+        return False
     tree = ast.parse(source)
     return bool(tree.body) and not (ast.get_docstring(tree) or "").strip()
 
 
+@functools.cache
 def modules() -> dict[str, str]:
     """Source of each module of the project, by its path."""
     paths = (path for tree in TREES for path in (ROOT / tree).rglob("*.py"))

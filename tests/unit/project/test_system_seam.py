@@ -9,6 +9,8 @@ from __future__ import annotations
 import ast
 import functools
 import importlib
+from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -88,12 +90,10 @@ ALLOWED = {
 
 def direct_uses(source: str) -> dict[str, int]:
     """What bypasses the seam, each with a line on which it does."""
-    tree = ast.parse(source)
-    annotations = [getattr(node, name, None) for node in ast.walk(tree) for name in ("annotation", "returns")]
-    skipped = {inner for each in annotations if each is not None for inner in ast.walk(each)}
+    nodes = list(nodes_outside_annotations(ast.parse(source)))
     names = {}
     found = {}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 top = alias.name.partition(".")[0]
@@ -102,16 +102,35 @@ def direct_uses(source: str) -> dict[str, int]:
             names.update({alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names})
             if node.module == "ftray.system":
                 found["from ftray.system import"] = node.lineno
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Global):
             found["global"] = node.lineno
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "open":
+        elif isinstance(node, ast.Call) and dotted_name(node.func) == "open":
             found["open"] = node.lineno
-        elif isinstance(node, ast.Attribute | ast.Name) and node not in skipped:
-            first, dot, rest = ast.unparse(node).partition(".")
+        elif isinstance(node, ast.Attribute | ast.Name):
+            first, dot, rest = dotted_name(node).partition(".")
             if first in names and is_system_call(name := f"{names[first]}{dot}{rest}"):
                 found[name] = node.lineno
     return found
+
+
+def nodes_outside_annotations(tree: ast.AST) -> Iterator[ast.AST]:
+    waiting = deque([tree])
+    while waiting:
+        node = waiting.popleft()
+        yield node
+        for field, value in vars(node).items():
+            if isinstance(value, list):
+                waiting += [each for each in value if isinstance(each, ast.AST)]
+            elif isinstance(value, ast.AST) and field not in ("annotation", "returns", "ctx"):
+                waiting.append(value)
+
+
+def dotted_name(node: ast.AST) -> str:
+    """The text of an expression such as `os.path.exists`. It does not start with a name if the expression does not."""
+    if isinstance(node, ast.Attribute):
+        return f"{dotted_name(node.value)}.{node.attr}"
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def is_system_call(name: str) -> bool:

@@ -108,6 +108,11 @@ def there() -> Iterator[Node]:
     node.close()
 
 
+def stored(node: Node, offset: int) -> bytes:
+    """A copy of an object's bytes, which compares a hundred times as fast as a memoryview."""
+    return bytes(node.arena.write_view(offset, SIZE))
+
+
 def bytes_of(number: int, size: int = SIZE) -> bytes:
     return bytes([number % 251 + 1]) * size
 
@@ -123,7 +128,7 @@ def test_sent_is_reported_only_when_the_receiver_has_all_data(here: Node, there:
         assert there.next() == Sent(asked.number)
         there.arena.write_view(0, SIZE)[:] = bytes(SIZE)
         assert here.next() == Fetched(number + 1)
-        assert here.arena.write_view(0, SIZE) == bytes_of(number)
+        assert stored(here, 0) == bytes_of(number)
 
 
 def test_a_system_without_sendfile_reads_and_sends(here: Node, there: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +141,7 @@ def test_a_system_without_sendfile_reads_and_sends(here: Node, there: Node, monk
     there.transfers.send(there.next().number, Source(SIZE))
     assert there.next() == Sent(1)
     assert here.next() == Fetched(1)
-    assert here.arena.write_view(0, SIZE) == there.arena.write_view(0, SIZE)
+    assert stored(here, 0) == stored(there, 0)
 
 
 def test_neighbours_copy_from_memory_to_memory(here: Node) -> None:
@@ -148,7 +153,7 @@ def test_neighbours_copy_from_memory_to_memory(here: Node) -> None:
         assert near.next() == Sent(number + 1)
         near.arena.write_view(4096, SIZE)[:] = bytes(SIZE)
         assert here.next() == Fetched(number + 1)
-        assert here.arena.write_view(100 * number, SIZE) == bytes_of(number)
+        assert stored(here, 100 * number) == bytes_of(number)
     assert here.transfers._neighbours
     here.transfers.abandon_node(near.address)
     here.fetch(near)
@@ -166,7 +171,7 @@ def test_a_neighbour_with_inaccessible_memory_uses_the_socket(here: Node, monkey
     here.fetch(near)
     near.transfers.send(near.next().number, Source(SIZE))
     assert here.next() == Fetched(1)
-    assert here.arena.write_view(0, SIZE) == bytes_of(3) and not here.transfers._neighbours
+    assert stored(here, 0) == bytes_of(3) and not here.transfers._neighbours
     near.close()
 
 
@@ -189,7 +194,7 @@ def test_a_twin_machine_sends_over_the_socket(here: Node, monkeypatch: pytest.Mo
     here.fetch(twin, offset=SIZE)
     twin.transfers.send(twin.next().number, Source(SIZE))
     assert here.next() == Fetched(1)
-    assert here.arena.write_view(SIZE, SIZE) == bytes_of(3)
+    assert stored(here, SIZE) == bytes_of(3)
     twin.close()
     os.close(pipe)
 
@@ -232,7 +237,7 @@ def test_files_go_into_memory_and_memory_into_files(here: Node, there: Node, tmp
     here.fetch(there, offset=4096)
     there.transfers.send(there.next().number, Source(SIZE, path=str(spilled), checksum=zlib.crc32(bytes_of(7))))
     assert here.next() == Fetched(1)
-    assert here.arena.write_view(4096, SIZE) == bytes_of(7)
+    assert stored(here, 4096) == bytes_of(7)
     there.next()
     there.arena.write_view(0, SIZE)[:] = bytes_of(8)
     here.fetch(there, path=str(tmp_path / "new" / "file"))
@@ -371,7 +376,7 @@ def test_a_fetch_resumes_after_a_broken_connection(
     with sock:
         scripted.send_rest(sock, start)
     assert here.next() == Fetched(1, zlib.crc32(scripted.value) if into_file else 0)
-    assert (path.read_bytes() if into_file else here.arena.write_view(4096, SIZE)) == scripted.value
+    assert (path.read_bytes() if into_file else stored(here, 4096)) == scripted.value
 
 
 @pytest.mark.parametrize("same", [True, False])
@@ -392,7 +397,7 @@ def test_another_node_has_the_rest_if_it_has_the_same_value(
     assert there.next() == Sent(1)
     news = here.next()
     if same:
-        assert news == Fetched(1) and here.arena.write_view(0, SIZE) == scripted.value
+        assert news == Fetched(1) and stored(here, 0) == scripted.value
     else:
         assert news.cancelled and "another value" in news.error
 
@@ -431,7 +436,7 @@ def test_a_partial_object_is_forwarded(here: Node, there: Node, scripted: Script
             scripted.send_rest(sock, HALF)
         assert {there.next(), there.next()} == {Fetched(1), Sent(asked.number)}
         assert here.next() == Fetched(1)
-        assert here.arena.write_view(0, SIZE) == scripted.value
+        assert stored(here, 0) == scripted.value
     else:
         there.transfers.cancel(1)
         assert {type(news) for news in (there.next(), there.next())} == {Fetched, Sent}
@@ -470,7 +475,7 @@ def test_a_file_is_sent_without_a_thread_to_read_it(
     monkeypatch.setattr(trio.to_thread, "run_sync", no_thread)
     there.transfers.send(asked.number, Source(SIZE, path=str(path), checksum=zlib.crc32(bytes_of(5))))
     assert here.next() == Fetched(1)
-    assert here.arena.write_view(0, SIZE) == bytes_of(5)
+    assert stored(here, 0) == bytes_of(5)
 
 
 def test_an_internal_error_is_reported_and_ends_its_fetch(
