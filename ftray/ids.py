@@ -44,6 +44,12 @@ GROUP_READY_SUFFIX = PUT_INDEX * 2
 RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
 """The precomputed index parts of the first returns."""
 
+CallKey = NewType("CallKey", bytes)
+"""Identifies a call of a durable actor across all its deliveries: the task id of its first submission."""
+CallerId = NewType("CallerId", bytes)
+"""The worker id of a durable actor's caller, or its actor id if the caller is durable too."""
+NO_CALLER = CallerId(b"")
+
 
 class Id(str):
     """An id in hexadecimal, with the methods of Ray's ids. The nil id is empty.

@@ -1,14 +1,15 @@
-"""What a caller tells a durable actor beside its calls.
+"""The notices that a caller sends to a durable actor beside its calls.
 
 Role: pure data. These notices are pushes of reserved methods that get no reply, so they keep their order with the calls
-and cost other actors nothing. Their payloads are task ids, end to end.
+and cost other actors nothing. Their payloads are the keys of calls, concatenated.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
-from ftray.ids import TASK_ID_BYTES
+from ftray.ids import TASK_ID_BYTES, CallKey
 from ftray.wire.messages import PushActorTask
 
 RESUME = "__ftray_resume__"
@@ -21,6 +22,7 @@ RECEIVED = "__ftray_received__"
 """The ids are of calls whose replies have arrived."""
 ROLLBACK_FAILED = "its state could not be rolled back"
 """Begins the reason with which a durable actor's worker then exits. Its raylet reports that as a failed load."""
+_KEY = re.compile(b".{1,%d}" % TASK_ID_BYTES, re.DOTALL)
 
 
 def notice(actor_id: bytes, method: str, task_ids: Iterable[bytes]) -> tuple[PushActorTask, bytes]:
@@ -31,6 +33,5 @@ def resume(actor_id: bytes, task_ids: Iterable[bytes], number: int, caller: byte
     return PushActorTask(b"", actor_id, RESUME, 0, number, kept=1, key=caller), b"".join(task_ids)
 
 
-def task_ids_in(payload: bytes | bytearray | memoryview) -> list[bytes]:
-    data = bytes(payload)
-    return [data[start : start + TASK_ID_BYTES] for start in range(0, len(data), TASK_ID_BYTES)]
+def keys_in(payload: bytes | bytearray | memoryview) -> list[CallKey]:
+    return _KEY.findall(bytes(payload))

@@ -21,7 +21,8 @@ from ftray.backoff import Backoff
 from ftray.durable.actor.commits import Committer
 from ftray.durable.log.records import Address, DurableLog
 from ftray.gcs.state.tables import ActorRecord, ActorState
-from ftray.wire.durable_calls import task_ids_in
+from ftray.ids import CallerId, CallKey
+from ftray.wire.durable_calls import keys_in
 from ftray.wire.messages import PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.gcs_access import GcsAccess
@@ -44,14 +45,14 @@ class Callers:
         self._log = log
         self._commits = commits
         self._liveness = liveness
-        self._links: dict[bytes, Link] = {}
-        self._numbers: dict[bytes, int] = {}
+        self._links: dict[CallerId, Link] = {}
+        self._numbers: dict[CallerId, int] = {}
         self.closed: deque[Link] = deque()
         """Channels that have closed. Any thread appends."""
-        self._with_store: set[bytes] = set()
+        self._with_store: set[CallerId] = set()
         self._absent = dict.fromkeys(log.callers, 0.0)
         """For a durable caller without replies: when to ask next whether it is dead."""
-        self._dead_actors: set[bytes] = set()
+        self._dead_actors: set[CallerId] = set()
         """Absent callers that the GCS has reported. Any thread adds, under the lock."""
         self._pause_s = CHECK_S.first
         self.check_at_s = system.monotonic() + CHECK_S.first if self._absent else None
@@ -59,8 +60,8 @@ class Callers:
     def on_resume(self, link: Link, message: PushActorTask, payload: Any) -> None:
         peer = link.peer
         number = message.attempt
-        caller = message.key or peer.worker_id
-        unanswered = task_ids_in(payload)
+        caller = CallerId(message.key or peer.worker_id)
+        unanswered = keys_in(payload)
         with self._runtime.lock:
             known = self._log.callers.get(caller)
             forgotten = caller in self._liveness.dead and known is None and caller in self._numbers
@@ -89,7 +90,7 @@ class Callers:
     def on_received(self, link: Link, payload: Any) -> None:
         if link.tag is not STALE:
             with self._runtime.lock:
-                self._commits.forget(task_ids_in(payload))
+                self._commits.forget(keys_in(payload))
 
     def retire(self, link: Link) -> None:
         """Stops serving a closed channel. None of its calls is queued or unstaged."""
@@ -108,9 +109,9 @@ class Callers:
             return
         log = self._log
         with self._runtime.lock:
-            replies: dict[bytes, list[bytes]] = {}
-            for task_id, (caller, _) in log.replies.items():
-                replies.setdefault(caller, []).append(task_id)
+            replies: dict[CallerId, list[CallKey]] = {}
+            for key, (caller, _) in log.replies.items():
+                replies.setdefault(caller, []).append(key)
             for caller in list(self._absent):
                 address = log.callers[caller]
                 if address.channel and caller not in self._dead_actors:
@@ -131,6 +132,6 @@ class Callers:
         self._pause_s = CHECK_S.after(self._pause_s)
         self.check_at_s = system.monotonic() + self._pause_s if self._absent else None
 
-    def _on_actor(self, caller: bytes, record: ActorRecord | None) -> None:
+    def _on_actor(self, caller: CallerId, record: ActorRecord | None) -> None:
         if caller in self._absent and not self._runtime.closed and (record is None or record.state == ActorState.DEAD):
             self._dead_actors.add(caller)

@@ -1,8 +1,8 @@
 """Output commit: sends a durable actor's log to its state replicas, and then the replies that depend on it.
 
-Role: shell around `durable/log/records.py`. The main thread *stages* calls: it puts their effect into the log. One
-commit is in flight at a time, and takes all that was staged meanwhile. Whichever thread reads its acknowledgement sends
-its replies and the next commit, so a long call delays neither.
+Role: shell around `durable/log/call_table.py` and `records.py`. The main thread *stages* calls: it puts their effect
+into the log. One commit is in flight at a time, and takes all that was staged meanwhile. Whichever thread reads its
+acknowledgement sends its replies and the next commit, so a long call delays neither.
 
 Rules:
 - A reply waits for a commit that begins after its call, also a stored reply and that of a call that changed nothing.
@@ -15,20 +15,20 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from ftray import system
 from ftray.durable.actor.outcomes import Call, messages_of
 from ftray.durable.actor.replicated_state import STATE_BYTES_MAX, ReplicatedState
-from ftray.durable.actor.resends import AwaitedResends
 from ftray.durable.caller.keeping import KeptReferences
-from ftray.durable.log.records import DurableLog, Reply
-from ftray.wire.messages import PeerHello
+from ftray.durable.log.call_table import CallTable
+from ftray.durable.log.records import Reply
+from ftray.ids import CallKey
+from ftray.wire.messages import PeerHello, TaskDone
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
-from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
@@ -43,47 +43,31 @@ class Committer:
     def __init__(
         self,
         runtime: Runtime,
-        log: DurableLog,
-        held: ReplicatedState,
+        calls: CallTable[Call],
+        replicated: ReplicatedState,
         kept: KeptReferences,
         receiver: TaskReceiver,
         replies: ReplySender,
         liveness: Liveness,
-        gcs: GcsAccess,
     ) -> None:
         self._runtime = runtime
-        self._log = log
-        self._held = held
+        self._calls = calls
+        self._log = calls.log
+        self._replicated = replicated
         self._kept = kept
         self._receiver = receiver
         self._replies = replies
         self._liveness = liveness
-        self._reply_refs: dict[bytes, list[Any]] = {}
-        self._staged: list[Call] = []
         self._dropped: list[Any] = []
         """References that the next record no longer names."""
         self._commit_callbacks: list[Callable[[], None]] = []
-        self.resends = AwaitedResends(runtime, receiver, gcs, self._answer)
-        self._awaited = self.resends.by_key
         self._due = False
-        self._sent: list[Call] | None = None
-        """The calls of the commit in flight."""
-        self._sent_s = self._leased_until_s = 0.0
+        """Whether another commit must follow the one in flight."""
+        self._sent_s = 0.0
+        self._leased_until_s = 0.0
         self._waiter: Waiter | None = None
-        self._registering: list[Any] = []
-
-    @property
-    def busy(self) -> bool:
-        return self._sent is not None
-
-    @property
-    def registered(self) -> bool:
-        """Whether the references that ended calls still hold are registered with their owners."""
-        return not self._registering
-
-    def unanswered(self) -> list[bytes]:
-        """The calls that wait for a commit."""
-        return [call.message.task_id for call in (*(self._sent or ()), *self._staged)]
+        self.registering: list[Any] = []
+        """The attempts that have ended, and whose remaining references are not yet registered with their owners."""
 
     # --- references --------------------------------------------------------------------------------------------------
 
@@ -91,13 +75,13 @@ class Committer:
         """Ends a call that had references in its arguments. `keep` waits until those still held are registered."""
         token = call.message.task_id, call.message.attempt
         self._runtime.process_releases()
-        if not self._runtime.table.end_task(token) and token not in self._registering:
-            self._registering.append(token)
+        if not self._runtime.table.end_task(token) and token not in self.registering:
+            self.registering.append(token)
             self._replies.awaited[token] = partial(self._on_registered, token)
         self._runtime.flush()
 
     def _on_registered(self, token: Any) -> None:
-        self._registering.remove(token)
+        self.registering.remove(token)
         self._notify()
 
     def keep(self, refs: list[Any], wait: bool = True) -> None:
@@ -107,16 +91,16 @@ class Committer:
                 self._kept.add(refs)
                 self._kept.when_confirmed(self._notify)
                 self._runtime.flush()
-        if wait and (refs or self._registering):
-            self.wait_until(lambda: not self._registering and self._kept.confirmed())
+        if wait and (refs or self.registering):
+            self.wait_until(lambda: not self.registering and self._kept.confirmed())
 
     def release(self, refs: list[Any]) -> None:
         """The next record lacks these kept references."""
         self._dropped += refs
 
-    def adopt(self, reply_refs: dict[bytes, list[Any]]) -> None:
+    def adopt(self, reply_refs: dict[CallKey, list[Any]]) -> None:
         """Takes over the references in the replies of a restored log, which are kept already."""
-        self._reply_refs = reply_refs
+        self._calls.adopt_reply_refs(reply_refs)
         self._kept.add([ref for refs in reply_refs.values() for ref in refs])
 
     # --- staging -----------------------------------------------------------------------------------------------------
@@ -125,72 +109,53 @@ class Committer:
         """Calls back when the next commit is held, before its replies are sent."""
         self._commit_callbacks.append(callback)
 
-    def stage(self, calls: Iterable[Call]) -> None:
-        """Stores the replies of calls whose effect is in the log, and commits."""
-        log = self._log
-        for call in calls:
-            call.payload = None
-            if call.caller:
-                log.add_reply(call.caller, call.key, call.reply)
-                if call.refs:
-                    self._reply_refs[call.key] = call.refs
-                for waiting in self._awaited.pop(call.key, ()) if self._awaited else ():
-                    waiting.caller = call.caller
-                    waiting.reply = call.reply
-                    waiting.refs = call.refs
-                    self._staged.append(waiting)
-            self._staged.append(call)
-        self.commit()
-
-    def repeat(self, call: Call) -> None:
-        """Answers a call with its stored reply."""
-        call.refs = self._reply_refs.get(call.key)
-        self._staged.append(call)
-        self.commit()
-
     def answer_read(self, call: Call) -> None:
-        """Answers a call that has changed nothing and has no references, without storing its reply."""
-        call.payload = None
-        if self._sent is None and system.monotonic() < self._leased_until_s:
+        """Answers the running call, which has changed nothing and has no references, without storing its reply."""
+        calls = self._calls
+        if not calls.is_committing and system.monotonic() < self._leased_until_s:
+            calls.drop(call)
             self._answer(call)
         else:
-            call.caller = b""
-            self._staged.append(call)
+            calls.stage_read(call)
             self.commit()
 
-    def forget(self, task_ids: Sequence[bytes]) -> None:
+    def refuse_awaiting(self, key: CallKey, error: Reply) -> None:
+        """Fails the calls that wait for a resend of this key. They have no effect, so they need no commit."""
+        for call in self._calls.end_awaiting(key):
+            call.reply = error
+            self._answer(call)
+
+    def forget(self, keys: list[CallKey]) -> None:
         """Drops stored replies. That is committed with the next call, or now if it releases references."""
-        self._log.forget(task_ids)
-        if self._reply_refs:
-            self._dropped += [ref for task_id in task_ids for ref in self._reply_refs.pop(task_id, ())]
-            if self._dropped:
-                self.commit()
+        if refs := self._calls.forget(keys):
+            self._dropped += refs
+            self.commit()
 
     # --- committing --------------------------------------------------------------------------------------------------
 
     def commit(self) -> None:
         """Commits the log now, or after the commit in flight."""
-        self._due = self._sent is not None
+        self._due = self._calls.is_committing
         if not self._due:
-            self._sent, self._staged, self._sent_s = self._staged, [], system.monotonic()
+            self._calls.begin_commit()
+            self._sent_s = system.monotonic()
             dropped, self._dropped = self._dropped, []
             callbacks, self._commit_callbacks = self._commit_callbacks, []
-            record = self._log.take_record(STATE_BYTES_MAX + self._log.tables_bytes - self._held.size_bytes)
-            self._send(record, partial(self._on_held, dropped, callbacks))
+            record = self._log.take_record(STATE_BYTES_MAX + self._log.tables_bytes - self._replicated.size_bytes)
+            self._send(record, partial(self._on_acknowledged, dropped, callbacks))
             self._runtime.reactor.flush_dirty()
 
     def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
         self.on_committed(partial(self._kept.remove_unused, owner, object_ids))
         self.commit()
 
-    def _send(self, record: tuple[bytes, bool], on_held: Callable[[], None]) -> None:
-        self._held.commit(record[0], record[1], on_held, self._log.tables_bytes)
+    def _send(self, record: tuple[bytes, bool], on_done: Callable[[], None]) -> None:
+        self._replicated.commit(record[0], record[1], on_done, self._log.tables_bytes)
 
-    def _on_held(self, dropped: list[Any], callbacks: list[Callable[[], None]]) -> None:
+    def _on_acknowledged(self, dropped: list[Any], callbacks: list[Callable[[], None]]) -> None:
         for callback in callbacks:
             callback()
-        calls = self._sent or []
-        self._sent = None
+        calls = self._calls.end_commit()
         self._leased_until_s = self._sent_s + LEASE_S
         for call in calls:
             self._answer(call)
@@ -198,29 +163,34 @@ class Committer:
                 dropped += call.refs
         if calls:
             self._receiver.flush_channels()
-            if any(not call.from_log and call.link.writing for call in calls):
-                self._runtime.run_in_loop(self._receiver.schedule_flush)  # the main thread may be in a long call
+            for call in calls:
+                if not call.from_log and call.link.writing:  # The socket is full, and the main thread may be busy.
+                    self._runtime.run_in_loop(self._receiver.schedule_flush)
+                    break
         if dropped:
             self._kept.remove(dropped)
             self._runtime.tick_soon()
             self._runtime.flush()
         if self._due:
             self.commit()
-        self._notify()
+        if self._waiter is not None:
+            self._notify()
 
     def _answer(self, call: Call) -> None:
-        link = call.link
-        message = call.message
-        reply = call.reply
         if call.from_log:
             return  # its caller sends it again
+        message = call.message
+        reply = call.reply
+        if isinstance(reply, bytes):
+            self._replies.send(call.link, message, TaskDone(message.task_id, call.work_us), reply, False)
+            return
+        link = call.link
         if call.refs and self._replies.is_read(link) and link.peer.worker_id not in self._liveness.dead:
-            assert isinstance(reply, Reply)
             table = self._runtime.table
             for index, refs in reply.refs.items():
                 if (token := (message.task_id, message.attempt, index)) not in table.handoffs:
                     table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
-        items, last, payload = messages_of(call)
+        items, last, payload = messages_of(call, reply)
         if items:
             with self._receiver.reactor.lock:
                 for item, data in items:
@@ -237,7 +207,7 @@ class Committer:
             self._wait(self._is_settled, timeout_s)
 
     def _is_settled(self) -> bool:
-        return self._sent is None
+        return not self._calls.is_committing
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
         while not self._wait(condition, RECHECK_S):

@@ -1,6 +1,7 @@
 """Serves the calls of a durable actor, one at a time, and decides when their effects are staged for a commit.
 
-Role: shell, in the actor's main thread. A *batch* is the calls that have run since the state was last pickled.
+Role: shell around `durable/log/call_table.py`, which has the state of each call. It runs in the actor's main thread. A
+*batch* is the calls that have run since the state was last pickled.
 
 Rules:
 - A call whose reply is stored does not run again. The reply of a read-only call is stored only if it has references.
@@ -29,12 +30,15 @@ from ftray.durable.actor.callers import STALE, Callers
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call, OutcomePacker
-from ftray.durable.actor.reads import read_only_methods
+from ftray.durable.actor.resends import AwaitedResends
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import Stager
-from ftray.durable.log.blocked import Block, BlockedCalls, Expire
-from ftray.durable.log.records import DurableLog, Reply, size_of
+from ftray.durable.log.blocked import Block
+from ftray.durable.log.call_states import BLOCKED
+from ftray.durable.log.call_table import RUN, Admission, CallTable
+from ftray.durable.log.records import Reply
 from ftray.exceptions import ActorUnavailableError, FtrayError, SerializationError, WorkerCrashedError
+from ftray.ids import NO_CALLER, CallKey
 from ftray.serialization.codec import serialize
 from ftray.serialization.errors import error_payload
 from ftray.wire.durable_calls import RECEIVED, RESUME, ROLLBACK_FAILED
@@ -52,7 +56,6 @@ BATCH_BYTES_MAX = 1 << 20
 QUICK_US = 1_000
 MANY_CALLS = 32
 LARGE_STATE_BYTES = 32 << 10
-ALONE_FROM_ATTEMPT = 2
 CRASHES_MAX = 3
 SETTLE_S = 0.002
 """How long an idle main thread reads a state replica's acknowledgement itself, before it leaves that to the loop."""
@@ -61,6 +64,11 @@ BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR = 0.02, 10
 EXIT_WAIT_S, MOVE_WAIT_S = 10.0, 1.0
 """How long an actor waits for its unfinished calls before it ends, or moves to another node."""
 NONE = serialize(None).to_bytes()
+
+
+def lost_reply(spec: ActorCreation) -> Reply:
+    why = "the reply to a call was lost with its caller, and repeating the call could apply it twice"
+    return Reply(error=error_payload(ActorUnavailableError(why, spec.task_id, spec.class_name)))
 
 
 class DurableMode:
@@ -74,37 +82,39 @@ class DurableMode:
         host: ActorHost,
         spec: ActorCreation,
         receiver: TaskReceiver,
-        content: DurableLog,
+        calls: CallTable[Call],
         packer: OutcomePacker,
         runner: CallRunner,
         commits: Committer,
         callers: Callers,
         outbox: Outbox,
         stager: Stager,
+        resends: AwaitedResends,
     ) -> None:
         self._runtime = runtime
         self._host = host
         self._state = host.state
         self._spec = spec
         self._receiver = receiver
-        self._log = content
+        self.calls = calls
+        self._log = calls.log
         self._outbox = outbox
         self._stager = stager
         self._packer = packer
         self._runner = runner
         self._commits = commits
         self._callers = callers
-        self._batch: list[Call] = []
-        self._batch_bytes = 0
+        self._resends = resends
         self._written = False
         """Whether a call of the batch may have changed the instance."""
-        self._staging: list[Call] = []
-        self._read_only = read_only_methods(host.state.actor_class)
-        self._begun = list(content.begun.items.values())
         self._background_at_s = 0.0
-        self._is_moving = self._warned = False
+        self._is_moving = False
+        self._warned = False
         self._quick: set[str] = set()
-        self._blocked: BlockedCalls[Call] = BlockedCalls()
+        """The methods whose last call took less than `QUICK_US`."""
+        for key, begun in calls.log.begun.items.items():
+            message: Any = decode(begun.push)
+            calls.recover(Call(message, begun.payload, begun.caller), CallKey(key))
         receiver.close_callbacks.append(callers.closed.append)
 
     @property
@@ -124,7 +134,7 @@ class DurableMode:
     def serve(self) -> None:
         host = self._host
         state = self._state
-        self._run_begun()
+        self._run_recovered()
         while not state.exit_reason:
             item = host.next_call()
             if item is None:
@@ -149,20 +159,23 @@ class DurableMode:
 
     def _idle(self) -> None:
         host = self._host
+        calls = self.calls
         callers = self._callers
-        if self._blocked.methods:
+        if calls.blocked.methods:
             self._review_blocked()
-        if len(self._batch) == 1 and (len(self._log.state) < LARGE_STATE_BYTES or not self._written):
+        if len(calls.batch) == 1 and (len(self._log.state) < LARGE_STATE_BYTES or not self._written):
             self._answer_at_once()
-        self.stage()
+        elif calls.batch:
+            self.stage()
         if self._outbox.due or self._runner.changed:
             self._stage_between_calls()
         if callers.closed:
             self._retire_channels()
-        callers.check()
+        if callers.check_at_s is not None:
+            callers.check()
         if self._state.exit_reason:
             return
-        if self._commits.busy:
+        if calls.is_committing:
             host.poll(0)
             if self._receiver.pending:
                 return
@@ -175,7 +188,10 @@ class DurableMode:
 
     def _wait_for_calls(self) -> None:
         runner = self._runner
-        deadline = self._blocked.next_deadline()
+        if runner.loop is None and self._callers.check_at_s is None and not self.calls.blocked.methods:
+            self._host.poll(-1)
+            return
+        deadline = self.calls.blocked.next_deadline()
         times = [self._callers.check_at_s, deadline and deadline[0], self._background_at_s if runner.changed else None]
         due_s = min([at_s for at_s in times if at_s is not None], default=None)
         timeout_s = None if due_s is None else min(max(0.0, due_s - system.monotonic()), 3600.0)
@@ -204,82 +220,77 @@ class DurableMode:
 
     def _on_call(self, link: Link, message: PushActorTask, payload: Any) -> None:
         host = self._host
-        task_id = message.task_id
-        caller = link.tag
         if host.deferred.backlogs:
             _borrowed = host.deferred.admit(link, message, payload, "")
             if _borrowed is None:
                 return
-        if caller is STALE:
-            self._host.drop_call(message)
+        if link.tag is STALE:
+            host.drop_call(message)
             return
-        if self._state.cancelled and task_id in self._state.cancelled:
+        if self._state.cancelled and message.task_id in self._state.cancelled:
             host.reply_cancelled(link, message)
             return
-        call = Call(link, message, payload, caller or b"")
-        owner = None if message.key else link.peer.worker_id  # a key is the same from the successor of its caller
         if message.rerun:
             self.stage()  # The batch may have its first attempt.
-        stored = self._log.reply(owner, call.key)
-        if stored is not None:
-            self.stage()
-            call.caller = link.peer.worker_id
-            call.reply = stored
-            with self._runtime.lock:
-                self._commits.repeat(call)
-            self._exit_if_asked(call)
-        elif (message.rerun or (caller is None and message.attempt)) and message.method not in self._read_only:
-            self._on_orphaned_call(call)
-        elif message.attempt >= ALONE_FROM_ATTEMPT:
-            self._run_alone(call)
-        else:
-            if self._batch and not self._may_join(message):
+        calls = self.calls
+        call = Call(message, payload, link.tag or NO_CALLER, link=link)
+        admission = calls.admit(call, link.peer.worker_id)
+        if admission is RUN:
+            if calls.batch and not self._may_join(message):
                 self.stage()
             self._run(call, False)
-        if self._blocked.methods:
+        else:
+            self._on_repeated_call(call, admission)
+        if calls.blocked.methods:
             self._resume_blocked()
 
-    def _on_orphaned_call(self, call: Call) -> None:
-        """The successor of a caller repeats a call without a stored reply."""
-        message = call.message
-        why = "the reply to a call was lost with its caller, and repeating the call could apply it twice"
-        error = ActorUnavailableError(why, message.actor_id, self._spec.class_name)
-        if not message.key:
-            self._refuse(call, error)
-            return
-        call.reply = Reply(error=error_payload(error))
-        with self._runtime.lock:
-            self._commits.resends.add(call)
+    def _on_repeated_call(self, call: Call, admission: Admission) -> None:
+        if admission is Admission.REPEAT_REPLY:
+            self.stage()
+            with self._runtime.lock:
+                self.calls.stage_duplicate(call)
+                self._commits.commit()
+            self._exit_if_asked(call)
+        elif admission is Admission.AWAIT_RESEND:
+            with self._runtime.lock:
+                self._resends.add(call)
+        elif admission is Admission.REFUSE:
+            self.calls.skip(call, lost_reply(self._spec))
+        else:
+            self._run_alone(call)
 
     def _may_join(self, message: PushActorTask) -> bool:
-        if message.method not in self._quick or message.deps or self._batch_bytes > BATCH_BYTES_MAX:
+        calls = self.calls
+        if message.method not in self._quick or message.deps or calls.batch_bytes > BATCH_BYTES_MAX:
             return False
-        costly = len(self._log.state) > LARGE_STATE_BYTES and self._runner.logged is None
-        return len(self._batch) < BATCH_MAX and (costly or len(self._receiver.pending) > MANY_CALLS)
+        if len(calls.batch) >= BATCH_MAX:
+            return False
+        if len(self._receiver.pending) > MANY_CALLS:
+            return True
+        return len(self._log.state) > LARGE_STATE_BYTES and self._runner.logged is None
 
     # --- running -----------------------------------------------------------------------------------------------------
 
-    def _run(self, call: Call, again: bool) -> bool:
-        """Runs a call and adds it to the batch. False if it waits instead, or ends the process."""
+    def _run(self, call: Call, again: bool) -> None:
+        """Runs a call. It stays RUNNING only if the process is about to crash."""
+        calls = self.calls
         message = call.message
-        reads = message.method in self._read_only
-        outbox = self._outbox
-        outbox.running.append(call)
+        reads = message.method in calls.read_only
+        calls.start(call)
         try:
             request = self._runner.run(call, again, reads)
         except ArgumentsPendingError:
-            outbox.withdraw()
             if self._host.deferred.defer(call.link, message, call.payload, ""):
-                return False
-            return self._run(call, True)
+                calls.drop(call)  # It arrives again when its arguments have been reconstructed.
+                self._outbox.on_withdrawn(call)
+                return
+            request = self._runner.run(call, True, reads)
         if self._state.exit_code:
-            return False
-        if isinstance(request, Block):
-            outbox.withdraw()
-            deadline_s = None if request.timeout_s is None else system.monotonic() + request.timeout_s
-            self._blocked.add(message.task_id, message.method, call, deadline_s)
-            return False
-        if isinstance(request, Expire):
+            return
+        if request is not None:
+            if isinstance(request, Block):
+                self._block(call, request)
+                return
             self._expire(request.task_id)
             call.reply = NONE
         if call.work_us < QUICK_US:
@@ -290,50 +301,38 @@ class DurableMode:
             self._written = True
         elif self._is_plain_read(call):
             self._answer_read(call)
-            return True
-        self._add(call)
-        self._exit_if_asked(call)
-        if call.large or outbox.logic.held:  # a later call that waits would make these calls leave early
-            outbox.on_returned()
+            return
+        calls.on_returned(call, sum(value.size for value in call.large.values()) if call.large else 0)
+        if type(call.reply) is Reply:
+            self._exit_if_asked(call)
+        if call.large or self._outbox.logic.held:  # a later call that waits would make these calls leave early
+            self._outbox.on_returned()
             self.stage()
-        return True
 
     def _is_plain_read(self, call: Call) -> bool:
         """Whether a read-only call needs nothing in the log. A durable caller must get the same reply each time."""
-        if type(call.reply) is not bytes or self._batch or call.message.key or call.from_log:
+        if type(call.reply) is not bytes or len(self.calls.batch) > 1 or call.message.key or call.from_log:
             return False
-        return self._commits.registered and not self._outbox.logic.uncommitted
+        return not (self._commits.registering or self._outbox.logic.uncommitted)
 
     def _answer_read(self, call: Call) -> None:
         receiver = self._receiver
         receiver.flush_output()
-        self._outbox.withdraw()
         with self._runtime.lock:
             self._commits.answer_read(call)
+        self._outbox.on_withdrawn(call)
         if not receiver.pending or not receiver.flush_scheduled:
             receiver.flush_channels()
         if receiver.pending:
             receiver.schedule_flush()  # the next call may be long
 
-    def _add(self, call: Call) -> None:
-        self._batch.append(call)
-        self._batch_bytes += size_of(call.reply)
-        if call.large:
-            self._batch_bytes += sum(value.size for value in call.large.values())
-
     def _exit_if_asked(self, call: Call) -> None:
         if type(call.reply) is Reply and call.reply.exits:
             self._state.retire(self._state.exit_reason or "the task called sys.exit")
 
-    def _refuse(self, call: Call, error: FtrayError) -> None:
-        call.reply = Reply(error=error_payload(error))
-        self._add(call)
-
-    def _run_begun(self) -> None:
-        while self._begun and not self._state.exit_reason:
-            begun = self._begun.pop(0)
-            message: Any = decode(begun.push)
-            self._run_alone(Call(None, message, begun.payload, begun.caller))  # type: ignore[arg-type]
+    def _run_recovered(self) -> None:
+        while self.calls.recovered and not self._state.exit_reason:
+            self._run_alone(self.calls.recovered[0])
 
     def _run_alone(self, call: Call) -> None:
         task_id = call.message.task_id
@@ -347,7 +346,7 @@ class DurableMode:
                 "row, with no other call). The call has had no effect on the state, and the actor serves other calls. "
                 "Look for a crash in the method, or a lack of memory.",
             )
-            self._refuse(call, error)
+            self.calls.skip(call, Reply(error=error_payload(error)))
         elif not self._state.exit_reason:
             with lock:
                 self._log.suspect(task_id)
@@ -360,58 +359,67 @@ class DurableMode:
 
     # --- blocked calls ------------------------------------------------------------------------------------------------
 
+    def _block(self, call: Call, request: Block) -> None:
+        deadline_s = None if request.timeout_s is None else system.monotonic() + request.timeout_s
+        superseded = self.calls.block(call, deadline_s)
+        if superseded is not None:
+            self._host.drop_call(superseded.message)
+        self._outbox.on_withdrawn(call)
+
     def _resume_blocked(self) -> None:
-        blocked = self._blocked
         progress = True
         while progress and not self._state.exit_reason:
             progress = False
-            for call in blocked.oldest():
-                if call.link.closed:  # without a channel, it would take an item for no one
-                    self._host.drop_call(call.message)
-                elif not self._run(call, True):
+            for call in self.calls.blocked.oldest():
+                if call.state is not BLOCKED or self._state.exit_code:  # The call before it has changed that.
                     continue
-                blocked.remove(call.message.task_id)
-                progress = True
+                if call.link.closed:  # without a channel, it would take an item for no one
+                    self._drop(call)
+                else:
+                    self._run(call, True)
+                if call.state is not BLOCKED:
+                    progress = True
 
     def _review_blocked(self) -> bool:
         """Ends the blocked calls that are cancelled or have timed out. Returns whether there are replies to stage."""
+        calls = self.calls
         for task_id in sorted(self._state.cancelled.copy()):
-            if (call := self._blocked.remove(task_id)) is not None:
+            if (call := calls.blocked.get(task_id)) is not None:
+                calls.drop(call)
                 self._host.reply_cancelled(call.link, call.message)
-        while (deadline := self._blocked.next_deadline()) is not None and deadline[0] <= system.monotonic():
+        while (deadline := calls.blocked.next_deadline()) is not None and deadline[0] <= system.monotonic():
             self._expire(deadline[1])
-        return bool(self._batch)
+        return bool(calls.batch)
 
     def _expire(self, task_id: bytes) -> None:
-        call = self._blocked.remove(task_id)
+        call = self.calls.blocked.get(task_id)
         if call is not None:
-            call.reply = NONE
-            self._add(call)
+            self.calls.skip(call, NONE)
 
     def _drop_blocked(self) -> None:
         """Drops the blocked calls of channels that are no longer served. Live callers send them again."""
-        for call in self._blocked.all():
+        for call in self.calls.blocked.all():
             if call.link.tag is STALE:
-                self._host.drop_call(call.message)
-                self._blocked.remove(call.message.task_id)
+                self._drop(call)
+
+    def _drop(self, call: Call) -> None:
+        self.calls.drop(call)
+        self._host.drop_call(call.message)
 
     # --- staging -----------------------------------------------------------------------------------------------------
 
     def stage(self, cleared: bytes = b"") -> None:
         """Puts the batch's effect into the log and commits. A crashing process stages nothing."""
-        if self._state.exit_code or not (self._batch or cleared):
+        if self._state.exit_code or not (self.calls.batch or cleared):
             return
-        self._staging = batch = self._batch
-        size, self._batch, self._batch_bytes = self._batch_bytes, [], 0
         written, self._written = self._written, False
         try:
             if written or self._runner.changed:
-                self._stager.save(batch, size, cleared)
+                self._stager.save(cleared)
             else:
-                self._stager.save_unchanged(batch, size, cleared)
+                self._stager.save_unchanged(cleared)
         except SerializationError as error:
-            self._undo(batch, error, cleared)
-        self._staging = []
+            self._undo(error, cleared)
         if self._stager.channels_changed:
             self._stager.channels_changed = False
             self._drop_blocked()
@@ -424,10 +432,10 @@ class DurableMode:
         if self._state.exit_code:
             return
         if not self._runner.changed:
-            self._stager.save_unchanged([], 0)
+            self._stager.save_unchanged()
         elif due or outbox.logic.uncommitted or started_s >= self._background_at_s:
             try:
-                self._stager.save([], 0, snapshot=True)
+                self._stager.save(snapshot=True)
             except SerializationError as error:
                 self._runner.logged = None
                 if not self._warned:
@@ -436,9 +444,11 @@ class DurableMode:
             now_s = system.monotonic()
             self._background_at_s = now_s + max(BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR * (now_s - started_s))
 
-    def _undo(self, batch: list[Call], error: SerializationError, cleared: bytes) -> None:
+    def _undo(self, error: SerializationError, cleared: bytes) -> None:
         """Returns to the last staged state, and fails the call after which the state could not be saved."""
         self._outbox.roll_back()
+        with self._runtime.lock:
+            undone = self.calls.roll_back()
         try:
             self._runner.restore(self._log)
         except FtrayError as failure:
@@ -446,27 +456,27 @@ class DurableMode:
             self._state.exit_code = 1
             self._state.exit_reason = f"{ROLLBACK_FAILED}: {failure}"
             return
-        if len(batch) == 1:
-            unsaved = SerializationError(f"{error} The call has had no effect on the state.", error.path)
-            self._packer.fail(batch[0], unsaved, self._runner.methods.name(batch[0].message.method), final=True)
-            self._stager.save_unchanged(batch, 0, cleared)
+        if len(undone) > 1:
+            for call in undone:
+                if not self._state.exit_code:
+                    self._run(call, True)
+                    self.stage()
             return
-        for call in batch:
-            if self._state.exit_code:
-                return
-            self._run(call, True)
-            self.stage()
-            self._staging = batch
+        for call in undone:
+            unsaved = SerializationError(f"{error} The call has had no effect on the state.", error.path)
+            self._packer.fail(call, unsaved, self._runner.methods.name(call.message.method), final=True)
+            self.calls.skip(call, call.reply)
+        self._stager.save_unchanged(cleared)
 
     # --- the rest of `ActorMode` -------------------------------------------------------------------------------------
 
     def finish(self) -> None:
         if not self._is_moving:
-            self._run_begun()
+            self._run_recovered()
         self.stage()
         if (self._log.calls or self._runner.changed) and not self._state.exit_code:
             try:
-                self._stager.save([], 0, snapshot=True)  # the next incarnation then replays nothing
+                self._stager.save(snapshot=True)  # the next incarnation then replays nothing
             except SerializationError:
                 pass  # the log is as good
         if not self._state.exit_code:
@@ -479,7 +489,7 @@ class DurableMode:
         commits.settle()
         names = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
         if outbox.logic.ended:
-            self._stager.save_unchanged([], 0)
+            self._stager.save_unchanged()
             commits.settle()
         if names and not self._is_moving:
             log.warning(
@@ -492,9 +502,7 @@ class DurableMode:
             )
 
     def running(self) -> Iterable[bytes]:
-        context = self._runner.context
-        ran = [call.message.task_id for call in (*self._staging, *self._batch)]
-        return [*self._commits.unanswered(), *ran, *(() if context is None else (context.task_id,))]
+        return self.calls.started_ids()
 
     def drop_queued(self) -> None:
         """Calls are queued only in the receiver."""
@@ -505,7 +513,7 @@ class DurableMode:
         if context is not None and context.task_id == task_id:
             context.cancelled = True
             return True
-        if task_id in self._blocked.methods:
+        if task_id in self.calls.blocked.methods:
             self._host.wake()
             return True
         found = self._host.remove_call(task_id)

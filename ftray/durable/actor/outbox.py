@@ -21,8 +21,10 @@ from ftray.durable.actor.matching import CallMatcher
 from ftray.durable.actor.origins import Origins
 from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
+from ftray.durable.log.call_states import SKIPPED
+from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Phase, Plan, Step
-from ftray.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
+from ftray.durable.log.records import BegunCall, EarlyCall, OutgoingCall
 from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
 from ftray.tasks.records import TaskRecord
@@ -74,7 +76,7 @@ class Outbox:
     def __init__(
         self,
         runtime: Runtime,
-        content: DurableLog,
+        incoming: CallTable[Call],
         commits: Committer,
         references: LogReferences,
         renamed: Mapping[bytes, bytes],
@@ -89,7 +91,8 @@ class Outbox:
         wake: Callable[[], None],
     ) -> None:
         self._runtime = runtime
-        self._log = content
+        self._incoming = incoming
+        self._log = incoming.log
         self._commits = commits
         self._references = references
         self._objects = objects
@@ -99,17 +102,13 @@ class Outbox:
         self._actors = actors
         self._canceller = canceller
         self.actor_id = actor_id
-        self.epoch = content.epoch
+        self.epoch = self._log.epoch
         self._class_name = class_name
         self._wake = wake
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
-        self.logic: OutgoingCalls[Submitted] = OutgoingCalls(content, self._bytes_max)
+        self.logic: OutgoingCalls[Submitted] = OutgoingCalls(self._log, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
         self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
-        self.running: list[Call] = []
-        """The calls that have started since the last staging. The main thread appends without the lock."""
-        self._begun = 0
-        """How many of them the log has."""
         self.confirmed = False
         self.due = False
         """There is something to stage, although no call has run."""
@@ -142,7 +141,7 @@ class Outbox:
         call = self.outgoing(task, payload)
         self._origins.on_submitted(task, payload)
         self.logic.add(call)
-        if self.running or not self._log.state:
+        if self._incoming.batch or not self._log.state:
             self._release_later()
         else:  # from a thread or a background task
             self._request_staging()
@@ -186,7 +185,7 @@ class Outbox:
             self._log.children.set(actor_id, name.encode())
             self._commits.on_committed(partial(answer.give, None))
             self._commits.commit()
-            if not self.running:
+            if not self._incoming.batch:
                 self._request_staging()
         block(self._runtime.reactor, answer.waiter, None)
 
@@ -223,7 +222,7 @@ class Outbox:
 
     def on_waiting(self, blocks: bool) -> None:
         """A background task that awaits a result lets the main thread commit the state with its call."""
-        if self.logic.held and not self._is_staging and (blocks or self.running or not self._log.state):
+        if self.logic.held and not self._is_staging and (blocks or self._incoming.batch or not self._log.state):
             with self._runtime.lock:
                 self._release_early()
 
@@ -255,30 +254,35 @@ class Outbox:
             if not held.ended:
                 self._matcher.before_leaving(held.task_id)
         step = self.logic.release_early(self._describe_early)
-        begun = self.running[self._begun :]
-        self._begun = len(self.running)
-        for call in begun:
-            if call.payload is not None and call.key not in self._log.begun.items:
-                self._log.begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
+        self._record_begun()
         arguments = {x.task_id: x.item.refs[:-1] for x in step.release if x.phase is Phase.EARLY}  # not the handle
-        self._early.keep(arguments, partial(self._on_held, step))
+        self._early.keep(arguments, partial(self._on_committed, step))
         self._commits.commit()
         self._warn_of_limit()
 
     def _describe_early(self, item: Submitted) -> EarlyCall:
         return self._matcher.describe(item.task, item.payload)
 
-    def withdraw(self) -> None:
-        """The call that started last has changed nothing, and is in no batch. In the main thread, without the lock."""
-        if not self._begun and not self.logic.uncommitted:
-            self.running.pop()
-            if self._origins.in_use and not self.running and not self._log.begun.items:
-                with self._runtime.lock:
-                    self._origins.clear()
-            return
-        with self._runtime.lock:
-            self._log.begun.remove(self.running.pop().key)
-            self._begun = min(self._begun, len(self.running))
+    def _record_begun(self) -> None:
+        """Adds the calls that have started since the last staging to the log, so that they run again after a crash."""
+        begun = self._log.begun
+        new = []
+        for call in self._incoming.batch[::-1]:  # A copy, since the main thread changes the batch without the lock.
+            if call.key in begun.items:
+                break  # So are the calls before it.
+            if call.state is not SKIPPED:
+                new.append(call)
+        for call in reversed(new):
+            begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
+
+    def on_withdrawn(self, call: Call) -> None:
+        """Forgets a call that has left the batch without an effect. In the main thread, without the lock."""
+        if self._log.begun.items or self.logic.uncommitted:
+            with self._runtime.lock:
+                self._log.begun.remove(call.key)
+        elif self._origins.in_use and not self._incoming.batch:
+            with self._runtime.lock:
+                self._origins.clear()
 
     # --- staging, in the main thread ---------------------------------------------------------------------------------
 
@@ -299,18 +303,17 @@ class Outbox:
         self._references.on_finished([call.task_id for call in plan.finished])
         return plan
 
-    def stage(self, plan: Plan[Submitted] | None, calls: list[Call]) -> None:
-        """Writes the plan to the log, in the same step as the effect of these incoming calls."""
-        self.running.clear()
-        self._begun = 0
+    def stage(self, plan: Plan[Submitted] | None) -> None:
+        """Writes the plan to the log, in the same step as the effect of the batch of incoming calls."""
         self._is_staging = False
         self._held_since_s = None
         if self.logic.uncommitted:  # a thread has made them since the plan
             self._request_staging()
-        for actor_id in list(self._log.children.items) if self._log.children.items else ():
-            self._log.children.remove(actor_id)
+        if self._log.children.items:
+            for actor_id in list(self._log.children.items):
+                self._log.children.remove(actor_id)
         if self._log.begun.items:
-            for incoming in calls:
+            for incoming in self._incoming.batch:
                 self._log.begun.remove(incoming.key)
         if self._origins.in_use and not self._log.begun.items:
             self._origins.clear()
@@ -320,7 +323,7 @@ class Outbox:
         refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
         step = self.logic.stage(plan, _describe, self._functions.code_to_save)
         self._commits.release(self._references.remove(refs))
-        self._commits.on_committed(partial(self._on_held, step))
+        self._commits.on_committed(partial(self._on_committed, step))
         for call in (*plan.recorded, *plan.unrecorded):
             call.item.payload = b""
         self._warn_of_limit()
@@ -334,8 +337,6 @@ class Outbox:
     def roll_back(self) -> None:
         """The state that the uncommitted calls belong to is discarded. Not under the lock."""
         with self._runtime.lock:
-            self.running.clear()
-            self._begun = 0
             self._matcher.close()
             self._origins.clear()
             for call in self.logic.roll_back():
@@ -359,12 +360,12 @@ class Outbox:
 
     # --- after a commit ----------------------------------------------------------------------------------------------
 
-    def _on_held(self, step: Step[Submitted]) -> None:
+    def _on_committed(self, step: Step[Submitted]) -> None:
         callees = {}
         for call in step.release:
             task = call.item.task
             if call.task_id in self._matcher.to_examine:
-                self._matcher.examine(call.task_id, partial(self._on_held, Step([call])))
+                self._matcher.examine(call.task_id, partial(self._on_committed, Step([call])))
             elif task.actor is not None:
                 task.awaits_commit = False
                 callees[call.actor_id] = task.actor

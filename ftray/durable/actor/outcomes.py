@@ -16,6 +16,7 @@ from typing import Any
 
 from ftray import system
 from ftray.durable.actor.replay import digest_of
+from ftray.durable.log.call_table import IncomingCall
 from ftray.durable.log.records import OVERHEAD_BYTES, Reply
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.serialization.codec import Serialized, serialize
@@ -27,32 +28,19 @@ from ftray.worker.execution.generators import close_quietly, iterate, only_value
 from ftray.worker.execution.results import split_returns
 
 ITEMS_MAX = 1_000_000
+_NO_LINK: Any = None
 
 
-class Call:
-    """One push of a call, from its arrival until its reply is sent."""
+class Call(IncomingCall, eq=False):
+    """A call with the fields that only the shells use."""
 
-    __slots__ = (
-        "caller", "digests", "from_log", "key", "large", "link", "message", "payload", "refs", "reply", "work_us",
-    )  # fmt: skip
-
-    def __init__(self, link: Link, message: m.PushActorTask, payload: Any, caller: bytes) -> None:
-        self.link = link
-        self.from_log = link is None
-        """It is run again from the log, and has no link."""
-        self.message = message
-        self.key = message.key or message.task_id
-        """What its reply is stored under."""
-        self.payload = payload
-        self.caller = caller
-        """Empty if its reply is not stored."""
-        self.reply: bytes | Reply = b""
-        self.large: dict[int, Serialized] | None = None
-        self.refs: list[Any] | None = None
-        """The references in the reply."""
-        self.digests: list[bytes] | None = None
-        """Of each value and the error, if the call is logged."""
-        self.work_us = 0
+    link: Link = _NO_LINK
+    """The channel that has carried the call. A call from the log has none."""
+    large: dict[int, Serialized] | None = None
+    """By index: the values that the reply leaves out until the call is staged."""
+    digests: list[bytes] | None = None
+    """The digests of each value and of the error, if the call is logged."""
+    work_us: int = 0
 
 
 class OutcomePacker:
@@ -145,13 +133,10 @@ class OutcomePacker:
             call.digests.append(digest_of(type(error).__name__))
 
 
-def messages_of(call: Call) -> tuple[list[tuple[Message, bytes]], Message, bytes]:
+def messages_of(call: Call, reply: Reply) -> tuple[list[tuple[Message, bytes]], Message, bytes]:
     """A generator's items, and the final message with its payload."""
     message = call.message
-    reply = call.reply
     task_id = message.task_id
-    if isinstance(reply, bytes):
-        return [], m.TaskDone(task_id, call.work_us), reply
     values = [Value(INLINE, len(data), b"", reply.refs.get(index, ())) for index, data in enumerate(reply.values)]
     for index, (node_id, size) in reply.stored.items():
         values[index] = Value(IN_STORE, size, node_id, values[index].refs)

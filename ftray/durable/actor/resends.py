@@ -10,13 +10,16 @@ call is also refused when one incarnation has been alive for `RESEND_WAIT_MS` wi
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from msgspec import Struct
 
+from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.outcomes import Call
+from ftray.durable.log.call_table import CallTable
+from ftray.durable.log.records import Reply
 from ftray.gcs.state.tables import ActorRecord, ActorState
+from ftray.ids import CallKey
 from ftray.worker.actor_host.host import READ_AHEAD_MAX
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.rpc.gcs_access import GcsAccess
@@ -33,28 +36,36 @@ class _Caller(Struct):
 
 
 class AwaitedResends:
-    """`refuse` answers a call with the error that it has as its reply."""
+    """`lost` is the reply to a call that will not be sent again."""
 
     def __init__(
-        self, runtime: Runtime, receiver: TaskReceiver, gcs: GcsAccess, refuse: Callable[[Call], None]
+        self,
+        runtime: Runtime,
+        receiver: TaskReceiver,
+        gcs: GcsAccess,
+        calls: CallTable[Call],
+        commits: Committer,
+        lost: Reply,
     ) -> None:
         self._reactor = runtime.reactor
         self._receiver = receiver
         self._gcs = gcs
-        self._refuse = refuse
-        self.by_key: dict[bytes, list[Call]] = {}
-        """Whoever stores a key's reply takes its calls from here."""
+        self._calls = calls
+        self._commits = commits
+        self._lost = lost
         self._callers: dict[bytes, _Caller] = {}
 
     def add(self, call: Call) -> None:
-        self.by_key.setdefault(call.key, []).append(call)
+        self._calls.await_resend(call)
         actor_id = call.message.durable_caller
         if actor_id not in self._callers:
             self._reactor.call_later(CHECK_MS, partial(self._check, actor_id))
         self._callers[actor_id] = _Caller(self._reactor.now_ms())
 
-    def _keys_of(self, actor_id: bytes) -> list[bytes]:
-        return [key for key, calls in self.by_key.items() if calls[0].message.durable_caller == actor_id]
+    def _keys_of(self, actor_id: bytes) -> list[CallKey]:
+        return [
+            key for key, calls in self._calls.awaiting_resend.items() if calls[0].message.durable_caller == actor_id
+        ]
 
     def _check(self, actor_id: bytes) -> None:
         if not self._keys_of(actor_id):
@@ -78,8 +89,7 @@ class AwaitedResends:
             arrived = self._arrived_keys()
             for key in self._keys_of(actor_id):
                 if key not in arrived:
-                    for call in self.by_key.pop(key):
-                        self._refuse(call)
+                    self._commits.refuse_awaiting(key, self._lost)
             self._receiver.flush_channels()
         self._reactor.call_later(CHECK_MS, partial(self._check, actor_id))
 
@@ -88,5 +98,5 @@ class AwaitedResends:
         receiver = self._receiver
         receiver.handle_events(READ_AHEAD_MAX)
         receiver.wake()  # This read has consumed the main thread's readiness event.
-        waiting = {id(call.message) for calls in self.by_key.values() for call in calls}
+        waiting = {id(call.message) for calls in self._calls.awaiting_resend.values() for call in calls}
         return {message.key for _, message, _, _ in receiver.unanswered.copy().values() if id(message) not in waiting}

@@ -24,7 +24,7 @@ from ftray.durable.log.blocked import Block, Expire
 from ftray.durable.log.records import DurableLog, LoggedCall, Reply
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import FtrayError, SerializationError
-from ftray.ids import children_prefix
+from ftray.ids import NO_CALLER, children_prefix
 from ftray.serialization.codec import deserialize_args, serialize
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
@@ -96,51 +96,73 @@ class CallRunner:
             host.on_detached_call(call.link, context, started)
         context.link = call.link
         variable = current_task.set(context)
-        call.reply = b""
-        call.refs = None
-        call.digests = None
-        call.large = None
-        held = ran = failed = False
+        if again:
+            _clear_outcome(call)
+        has_refs = is_logged = failed = False
         data: bytes | None = None
         request = None
         if self.loop is not None:
             self._note_background_tasks()
-        checked = reads and self._write_check is not None and not self.changed
-        before = digests_of_state(self.methods.instance) if checked else None
+        before = self._digests_before_read() if self._write_check is not None and reads else None
         try:
-            args, kwargs, held = host.load_arguments(message, call.payload, again or host.deferred.closed)
+            args, kwargs, has_refs = host.load_arguments(message, call.payload, again or host.deferred.closed)
             method = self.methods.method(message)
             if self.logged is not None and not reads and not self._log_read(message, method):
-                ran, data = True, _loggable_arguments(call, args, kwargs, held)
-                call.digests = [] if self._checks_replay else None
+                is_logged = True
+                data = self._begin_logged_call(call, args, kwargs, has_refs)
             self._runtime.cluster_used = False
             request = self._invoke(call, method, args, kwargs)
         except ArgumentsPendingError:
             raise
         except BaseException as error:
             failed = True
-            if host.state.forked:
-                end_child(error)
-            if not exit_uncleanly(host.state, error):
-                self._packer.fail(call, error, context.function_name)
+            self._on_raised(call, error, context)
         finally:
             args = kwargs = None  # type: ignore[assignment]
             current_task.reset(variable)
             self.context = None
             del host.state.started[message.task_id]
-        if before is not None and self._write_check is not None:
-            self._write_check.compare(self.methods.name(message.method), before, self.methods.instance)
-        if held:
+        if before is not None:
+            self._check_read(message, before)
+        if has_refs:
             with self._runtime.lock:
                 self._end_task(call)
         if self._runtime.observer is not None and request is None:
             self._runtime.observer.on_task_ran(message, started, failed)
         call.work_us = int((system.perf_counter() - started) * 1e6)
-        if ran and request is None:
+        if is_logged and request is None:
             self._log(call, data, context)
         if self.loop is not None:
             self._note_background_tasks()
         return request
+
+    def _on_raised(self, call: Call, error: BaseException, context: TaskContext) -> None:
+        if self._host.state.forked:
+            end_child(error)
+        if not exit_uncleanly(self._host.state, error):
+            self._packer.fail(call, error, context.function_name)
+
+    def _digests_before_read(self) -> dict[str, bytes] | None:
+        """Returns None while background tasks change the state too, because a change then proves nothing."""
+        return None if self.changed else digests_of_state(self.methods.instance)
+
+    def _check_read(self, message: PushActorTask, before: dict[str, bytes]) -> None:
+        assert self._write_check is not None
+        self._write_check.compare(self.methods.name(message.method), before, self.methods.instance)
+
+    def _begin_logged_call(self, call: Call, args: list[Any], kwargs: dict[str, Any], has_refs: bool) -> bytes | None:
+        """Returns the arguments with values in place of top-level references, or None if a replay cannot use them."""
+        if self._checks_replay:
+            call.digests = []
+        if call.message.method == "__ftray_call__":  # nothing is known about the function
+            return None
+        if not has_refs:
+            return bytes(call.payload)
+        try:
+            serialized = serialize([args, kwargs])
+        except SerializationError:
+            return None
+        return None if serialized.refs else serialized.to_bytes()
 
     def _note_background_tasks(self) -> None:
         if self.loop is not None and self.loop.has_tasks:
@@ -257,7 +279,7 @@ class CallRunner:
         if logged.reads:
             return digest_of_attributes(self.methods.instance, logged.args.decode().split())
         message = PushActorTask(logged.task_id, self._spec.task_id, logged.method, logged.num_returns)
-        call = Call(None, message, b"", b"")  # type: ignore[arg-type]
+        call = Call(message, b"", NO_CALLER)
         call.digests = [] if self._checks_replay else None
         variable = current_task.set(self._context_of(message, True))
         try:
@@ -277,14 +299,8 @@ def _digest(call: Call) -> bytes:
     return digests[0] if len(digests) == 1 else digest_of(digests)
 
 
-def _loggable_arguments(call: Call, args: list[Any], kwargs: dict[str, Any], held: bool) -> bytes | None:
-    """The arguments with their values in place of top-level references. None if a replay cannot use them."""
-    if call.message.method == "__ftray_call__":  # nothing is known about the function
-        return None
-    if not held:
-        return bytes(call.payload)
-    try:
-        serialized = serialize([args, kwargs])
-    except SerializationError:
-        return None
-    return None if serialized.refs else serialized.to_bytes()
+def _clear_outcome(call: Call) -> None:
+    call.reply = b""
+    call.refs = None
+    call.digests = None
+    call.large = None

@@ -6,7 +6,6 @@ Role: shell, in the actor's main thread and not under the lock. `commits.py` sen
 from __future__ import annotations
 
 import logging
-from itertools import islice
 from typing import Any
 
 from ftray import system
@@ -19,7 +18,8 @@ from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
 from ftray.durable.actor.runner import CallRunner
-from ftray.durable.log.records import DurableLog, Reply, size_of, size_of_call
+from ftray.durable.log.call_table import CallTable
+from ftray.durable.log.records import Reply, size_of_call
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import ActorUnavailableError
 from ftray.serialization.errors import error_payload
@@ -33,7 +33,6 @@ log = logging.getLogger("ftray.durable")
 CONTENT_BYTES_MAX = STATE_BYTES_MAX - (6 << 20)
 """The limit on the state and the stored replies. The rest is for the records' own fields."""
 ROOM_POLL_S = 0.01
-EVICTED_BYTES_MIN = 1024
 
 
 class Stager:
@@ -42,7 +41,7 @@ class Stager:
         runtime: Runtime,
         spec: ActorCreation,
         receiver: TaskReceiver,
-        content: DurableLog,
+        calls: CallTable[Call],
         codec: StateCodec,
         runner: CallRunner,
         commits: Committer,
@@ -54,7 +53,8 @@ class Stager:
         self._runtime = runtime
         self._spec = spec
         self._receiver = receiver
-        self._log = content
+        self._calls = calls
+        self._log = calls.log
         self._codec = codec
         self._runner = runner
         self._commits = commits
@@ -75,8 +75,12 @@ class Stager:
         with self._runtime.lock:
             self._references.drop_unused_values()
 
-    def save(self, calls: list[Call], replies_bytes: int, cleared: bytes = b"", snapshot: bool = False) -> None:
-        """Stages the instance's state with these replies. Raises SerializationError, and then has changed nothing."""
+    def save(self, cleared: bytes = b"", snapshot: bool = False) -> None:
+        """Stages the instance's state with the batch. Raises SerializationError, and then has changed nothing.
+
+        `cleared` is the id of a call that has run alone without a crash."""
+        calls = self._calls.batch
+        replies_bytes = self._calls.batch_bytes
         content = self._log
         logged = self._runner.logged
         self._runner.begin_batch()
@@ -95,22 +99,22 @@ class Stager:
             elapsed_s = system.perf_counter() - started_s
             if calls and (warning := self._costs.warning(calls[-1].message.method, elapsed_s, len(state))):
                 log.warning("%s", warning)
-        self._stage(calls, size, state, refs, logged, cleared)
+        self._stage(size, state, refs, logged, cleared)
 
-    def save_unchanged(self, calls: list[Call], replies_bytes: int, cleared: bytes = b"") -> None:
-        """Stages the replies of calls that have not changed the state."""
-        size = len(self._log.state) + self._log.calls_bytes + replies_bytes
-        self._stage(calls, size, None, None, None, cleared)
+    def save_unchanged(self, cleared: bytes = b"") -> None:
+        """Stages a batch that has not changed the state."""
+        size = len(self._log.state) + self._log.calls_bytes + self._calls.batch_bytes
+        self._stage(size, None, None, None, cleared)
 
     def _stage(
         self,
-        calls: list[Call],
         size: int,
         state: bytes | None,
         refs: list[Any] | None,
         logged: list[Any] | None,
         cleared: bytes,
     ) -> None:
+        calls = self._calls.batch
         commits = self._commits
         references = self._references
         outbox = self._outbox
@@ -125,7 +129,12 @@ class Stager:
             references.add(refs)
         if references.due:
             references.secure(outbox.logic.unfinished, outbox.review_soon)
-        commits.keep([ref for call in calls if call.refs for ref in call.refs])
+        reply_refs: list[Any] = []
+        for call in calls:
+            if call.refs:
+                reply_refs += call.refs
+        if reply_refs or commits.registering:
+            commits.keep(reply_refs)
         self._receiver.flush_output()
         with self._runtime.lock:
             if state is not None:
@@ -137,8 +146,9 @@ class Stager:
                 self._state_refs = refs
             if cleared:
                 self._log.clear_blame(cleared)
-            outbox.stage(plan, calls)
-            commits.stage(calls)
+            outbox.stage(plan)
+            self._calls.stage()
+            commits.commit()
             if self._runtime.released:
                 self._runtime.process_releases()
                 self._runtime.flush()
@@ -167,10 +177,5 @@ class Stager:
         have been sent, so they give way to an error, which still keeps their calls from running twice."""
         why = "the call has had its effect, but its result was dropped to make room before its caller was restarted"
         error = Reply(error=error_payload(ActorUnavailableError(why, self._spec.task_id, self._spec.class_name)))
-        content = self._log
         with self._runtime.lock:
-            durable = {caller for caller, address in content.callers.items() if address.channel}
-            replies = content.replies.items()
-            keys = [key for key, (to, reply) in replies if to in durable and size_of(reply) > EVICTED_BYTES_MIN]
-            for key in islice(keys, (len(keys) + 1) // 2):
-                content.replace_reply(key, error)
+            self._calls.evict_replies(error)

@@ -14,15 +14,18 @@ from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
 from ftray.durable.actor.early_arguments import EarlyArguments
 from ftray.durable.actor.large_results import LargeResults
-from ftray.durable.actor.mode import DurableMode
+from ftray.durable.actor.mode import DurableMode, lost_reply
 from ftray.durable.actor.outbox import Outbox
-from ftray.durable.actor.outcomes import OutcomePacker
+from ftray.durable.actor.outcomes import Call, OutcomePacker
+from ftray.durable.actor.reads import read_only_methods
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.replicated_state import ReplicatedState
+from ftray.durable.actor.resends import AwaitedResends
 from ftray.durable.actor.restoring import Restorer, renaming_loader
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import CONTENT_BYTES_MAX, Stager
 from ftray.durable.caller.keeping import KeptReferences
+from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.records import DurableLog, Reply
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import STATE_LOST, FtrayError
@@ -77,20 +80,21 @@ def start_durable(
         state.exit_reason = reason
         host.force_exit()
 
-    held = ReplicatedState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
-    log = _read(runtime, held, name)
+    replicated = ReplicatedState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
+    log = _read(runtime, replicated, name)
     log.begin_epoch(int(system.wall_time()))
     unleased_s = system.monotonic() + LEASE_WAIT_S
     renamed: dict[bytes, bytes] = {}
     codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX)
     packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
-    commits = Committer(runtime, log, held, kept, receiver, replies, liveness, gcs)
+    calls: CallTable[Call] = CallTable(log, read_only_methods(state.actor_class))
+    commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)
     runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
     callers = Callers(runtime, log, commits, liveness, gcs)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
     runtime.outbox = outbox = Outbox(
         runtime,
-        log,
+        calls,
         commits,
         references,
         renamed,
@@ -105,14 +109,15 @@ def start_durable(
         host.wake,
     )
     large = LargeResults(runtime, objects, raylet, callers)
-    stager = Stager(runtime, spec, receiver, log, codec, runner, commits, callers, references, outbox, large)
-    mode = DurableMode(runtime, host, spec, receiver, log, packer, runner, commits, callers, outbox, stager)
+    stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large)
+    resends = AwaitedResends(runtime, receiver, gcs, calls, commits, lost_reply(spec))
+    mode = DurableMode(runtime, host, spec, receiver, calls, packer, runner, commits, callers, outbox, stager, resends)
     outbox.kill_uncommitted_children()
     if not log.state:
         state.stateless = True
         runner.construct(state.actor_class, *load_arguments())
         outbox.on_returned()
-        stager.save([], 0, snapshot=True)
+        stager.save(snapshot=True)
         state.stateless = False
         commits.settle()
         return mode
@@ -121,17 +126,17 @@ def start_durable(
     restorer.restore()
     stager.adopt(runner.restore(log))
     if log.outgoing.items:  # the state must have the new ids of their results before they leave the log
-        stager.save([], 0, snapshot=True)
+        stager.save(snapshot=True)
     else:
-        stager.save_unchanged([], 0)
+        stager.save_unchanged()
     system.sleep(max(0.0, unleased_s - system.monotonic()))
     return mode
 
 
-def _read(runtime: Runtime, held: ReplicatedState, name: str) -> DurableLog:
+def _read(runtime: Runtime, replicated: ReplicatedState, name: str) -> DurableLog:
     answer = Answer()
     with runtime.lock:
-        held.open(answer.give)
+        replicated.open(answer.give)
         runtime.flush()
     block(runtime.reactor, answer.waiter, None)
     runtime.check_open()

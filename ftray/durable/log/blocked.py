@@ -44,6 +44,10 @@ class BlockedCalls(Generic[C]):
         if deadline_s is not None:
             heapq.heappush(self._deadlines, (deadline_s, task_id))
 
+    def get(self, task_id: bytes) -> C | None:
+        method = self.methods.get(task_id)
+        return None if method is None else self._lines[method][task_id][0]
+
     def remove(self, task_id: bytes) -> C | None:
         method = self.methods.pop(task_id, None)
         return None if method is None else self._lines[method].pop(task_id)[0]

@@ -22,6 +22,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from ftray.ids import CallerId, CallKey
 from ftray.wire.messages import Ref
 
 VERSION = 1
@@ -133,7 +134,7 @@ class EarlyCall(msgspec.Struct, array_like=True, gc=False):
 class BegunCall(msgspec.Struct, array_like=True, gc=False):
     """An incoming call that was running or unsaved when a call left early."""
 
-    caller: bytes
+    caller: CallerId
     push: bytes
     payload: bytes
 
@@ -162,7 +163,7 @@ class TableChanges(msgspec.Struct, array_like=True):
     children: dict[bytes, bytes | None] = {}
 
 
-Stored = tuple[bytes, bytes | Reply]
+Stored = tuple[CallerId, bytes | Reply]
 """A caller and its reply."""
 
 
@@ -173,9 +174,9 @@ class Record(msgspec.Struct, array_like=True):
     state: bytes | None = None
     """Replaces the state, and the calls of earlier records."""
     calls: list[LoggedCall] = []
-    forgotten: list[bytes] = []
-    replies: dict[bytes, Stored] = {}
-    callers: dict[bytes, Address | None] = {}
+    forgotten: list[CallKey] = []
+    replies: dict[CallKey, Stored] = {}
+    callers: dict[CallerId, Address | None] = {}
     suspects: dict[bytes, int] = {}
     tables: TableChanges | None = None
     epoch: int = 0
@@ -251,8 +252,8 @@ class DurableLog:
     def __init__(self) -> None:
         self.state = b""
         self.calls: list[LoggedCall] = []
-        self.replies: dict[bytes, Stored] = {}
-        self.callers: dict[bytes, Address] = {}
+        self.replies: dict[CallKey, Stored] = {}
+        self.callers: dict[CallerId, Address] = {}
         """Where to ask whether a caller with replies is alive."""
         self.suspects: dict[bytes, int] = {}
         """Calls that were started alone and have not ended -> how often."""
@@ -296,8 +297,8 @@ class DurableLog:
             self.set_state(record.state)
         self.add_calls(record.calls)
         self.forget(record.forgotten)
-        for task_id, (caller, reply) in record.replies.items():
-            self.add_reply(caller, task_id, reply)
+        for key, (caller, reply) in record.replies.items():
+            self.add_reply(caller, key, reply)
         for caller, address in record.callers.items():
             self.set_caller(caller, address)
         self.suspects = record.suspects
@@ -328,27 +329,27 @@ class DurableLog:
         self._change.calls += calls
         self.calls_bytes += sum(map(size_of_call, calls))
 
-    def add_reply(self, caller: bytes, task_id: bytes, reply: bytes | Reply) -> None:
-        self.replies[task_id] = self._change.replies[task_id] = caller, reply
+    def add_reply(self, caller: CallerId, key: CallKey, reply: bytes | Reply) -> None:
+        self.replies[key] = self._change.replies[key] = caller, reply
         self.replies_bytes += size_of(reply)
 
-    def forget(self, task_ids: Iterable[bytes]) -> None:
+    def forget(self, keys: Iterable[CallKey]) -> None:
         """Drops the replies of calls that will not be repeated."""
         replies = self.replies
         change = self._change
-        for task_id in task_ids:
-            stored = replies.pop(task_id, None)
+        for key in keys:
+            stored = replies.pop(key, None)
             if stored is not None:
                 self.replies_bytes -= size_of(stored[1])
-                if change.replies.pop(task_id, None) is None:
-                    change.forgotten.append(task_id)
+                if change.replies.pop(key, None) is None:
+                    change.forgotten.append(key)
 
-    def replace_reply(self, key: bytes, reply: Reply) -> None:
+    def replace_reply(self, key: CallKey, reply: Reply) -> None:
         caller = self.replies[key][0]
         self.forget((key,))
         self.add_reply(caller, key, reply)
 
-    def set_caller(self, caller: bytes, address: Address | None) -> None:
+    def set_caller(self, caller: CallerId, address: Address | None) -> None:
         """None removes it."""
         self._change.callers[caller] = address
         if address is None:
@@ -367,13 +368,13 @@ class DurableLog:
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
-    def reply(self, caller: bytes | None, task_id: bytes) -> bytes | Reply | None:
+    def reply(self, caller: CallerId | None, key: CallKey) -> bytes | Reply | None:
         """The stored reply of a call that has had its effect. None stands for any caller."""
-        stored = self.replies.get(task_id)
+        stored = self.replies.get(key)
         return stored[1] if stored is not None and (stored[0] == caller or caller is None) else None
 
-    def replies_to(self, caller: bytes, without: Container[bytes] = ()) -> list[bytes]:
-        return [task_id for task_id, (to, _) in self.replies.items() if to == caller and task_id not in without]
+    def replies_to(self, caller: CallerId, without: Container[CallKey] = ()) -> list[CallKey]:
+        return [key for key, (to, _) in self.replies.items() if to == caller and key not in without]
 
     @property
     def size_bytes(self) -> int:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from ftray.durable.actor.mode import DurableMode
+from ftray.durable.log.call_audit import check_calls
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
@@ -87,8 +89,8 @@ class Fencing:
 
 
 def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
-    """At any time: the counts and indexes of reference tables and object stores add up, and each task is
-    where its state says."""
+    """At any time: the counts and indexes of reference tables and object stores add up, and each task and each call of
+    a durable actor is where its state says."""
     nodes = [(host.name, node) for host in cluster.hosts if (node := host.running) is not None]
     audits: list[tuple[object, Any, Callable[[], None]]] = [
         *(
@@ -97,6 +99,7 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
             if core.runtime.entries
         ),
         *((process, core.runtime.lock, partial(_check_tasks, core)) for process, core in cluster.cores()),
+        *((process, core.runtime.lock, partial(_check_durable_calls, core)) for process, core in cluster.cores()),
         *((name, node.reactor.lock, node.raylet.store.table.check) for name, node in nodes),
     ]
     for where, lock, check in audits:
@@ -115,6 +118,11 @@ def _check_tasks(core: Core) -> None:
         if core.escapes.is_final:
             actors += [task.actor for task in dispatcher.tasks.by_id.values() if task.actor is not None]
         check_tasks(dispatcher, core.submitter.backups.races, dict.fromkeys(actors))
+
+
+def _check_durable_calls(core: Core) -> None:
+    if core.execution is not None and isinstance(mode := core.execution.state.actor, DurableMode):
+        check_calls(mode.calls)
 
 
 def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int) -> Iterator[str]:

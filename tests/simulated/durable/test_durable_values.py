@@ -52,7 +52,7 @@ def test_a_large_result_is_in_the_store_of_its_caller_and_not_in_the_log(cluster
     number, large = actor.add_large.options(num_returns=2).remote()
     ftray.wait([large], fetch_local=False, timeout=60)
     assert node_of(large) == ftray.get_runtime_context().get_node_id() != id_of(host)
-    assert get(actor.__ftray_call__.remote(lambda _: mode()._commits._held.size_bytes)) < LARGE
+    assert get(actor.__ftray_call__.remote(lambda _: mode()._commits._replicated.size_bytes)) < LARGE
     cluster.kill_node(host)
     ftray.kill(actor)
     assert get([number, large]) == [1, bytes(LARGE)]
@@ -114,7 +114,7 @@ class Table:
 
     @ftray.method(read_only=True)
     def costs(self):
-        return Table.saved, mode()._commits._held._writer.client._number
+        return Table.saved, mode()._commits._replicated._writer.client._number
 
     @ftray.method(read_only=True)
     def share(self):

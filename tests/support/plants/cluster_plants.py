@@ -218,7 +218,7 @@ def reply_leaves_before_its_commit():
         reactor.call_later(50, lambda: (original(commits, record, bool), reactor.flush_dirty()))
 
 
-@defect("has taken effect 2 times|raised KeyError", 520, "crash", durable=True, calls=10)
+@defect("has taken effect 2 times|raised KeyError|would take effect twice", 520, "crash", durable=True, calls=10)
 def repeated_call_takes_effect_again():
     skip(DurableLog, "reply")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from ftray.durable.log import call_states
 from ftray.durable.replication import reader, writer
 from ftray.ownership import objects
 from ftray.preload import planner
@@ -29,7 +30,7 @@ def by_state(operations):
 
 
 PAGES = {
-    "internals/durability.md": [writer.TRANSITIONS, reader.TRANSITIONS],
+    "internals/durability.md": [call_states.TRANSITIONS, writer.TRANSITIONS, reader.TRANSITIONS],
     "internals/objects.md": [by_state(objects.TRANSITIONS)],
     "internals/preloading.md": [planner.TRANSITIONS],
     "internals/succession.md": [x.TRANSITIONS for x in (phases, replication, takeover, roll_calls, rebuilding)],
