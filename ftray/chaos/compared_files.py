@@ -117,7 +117,8 @@ class Written:
                     if (left := left - 1) < 0:
                         return found
                     if entry.is_dir(follow_symlinks=False):
-                        folders += [entry.path] * (not entry.name.startswith((".", "__pycache__")))
+                        if not entry.name.startswith((".", "__pycache__")):
+                            folders.append(entry.path)
                     elif entry.is_file(follow_symlinks=False) and (version := _version(entry.path)):
                         found[entry.path] = version
         return found

@@ -214,7 +214,7 @@ class Run(msgspec.Struct, kw_only=True):
         lines = [line for check in self.checks for line in check.details]
         parts = [line.removeprefix(NOT_CHECKED) for line in lines if line.startswith(NOT_CHECKED)]
         more = len(parts) - LEFT_OUT_MAX
-        return [*parts[:LEFT_OUT_MAX], *[f"{more} more"] * (more > 0)] if self.outcome == "held" else []
+        return [*parts[:LEFT_OUT_MAX], *([f"{more} more"] if more > 0 else [])] if self.outcome == "held" else []
 
     @property
     def exit_code(self) -> int:

@@ -57,10 +57,11 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def described(self) -> str:
         """A description of the cluster, for display."""
-        heads = f"{self.heads} head{'s' * (self.heads > 1)}"
-        nodes = f"{self.nodes} node{'s' * (self.nodes > 1)}"
+        heads = f"{self.heads} head{'s' if self.heads > 1 else ''}"
+        nodes = f"{self.nodes} node{'s' if self.nodes > 1 else ''}"
         nodes = nodes.replace("node", "spot node") if self.spot else nodes
-        return f"{heads}, {nodes} with {self.cpus:g} CPU{'s' * (self.cpus != 1)}{' each' * (self.nodes > 1)}"
+        cpus = f"{self.cpus:g} CPU{'s' if self.cpus != 1 else ''}"
+        return f"{heads}, {nodes} with {cpus}{' each' if self.nodes > 1 else ''}"
 
 
 class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +105,8 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     def described(self) -> str:
         """A description of the workload, for display."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
-        return f"{self.script or self.module or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
+        drivers = f", {self.drivers} drivers" if self.drivers > 1 else ""
+        return f"{self.script or self.module or self.name}{size}{drivers}"
 
 
 class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):

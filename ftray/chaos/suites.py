@@ -32,9 +32,10 @@ def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:
     """The suite for a program without a suite file. Its faults are aimed (`scripts/aiming.py`). Nodes and heads are
     killed only in a cluster that the harness has `started`, because nothing else would restart them. Raises
     ImpossibleError."""
+    victims = "workers and actors, nodes and the leader" if started else "workers and actors"
     return checked(
         Suite(
-            about=f"Your program runs while workers and actors{', nodes and the leader' * started} are killed.",
+            about=f"Your program runs while {victims} are killed.",
             duration_s=20,
             cluster=ClusterSpec(nodes=2, cpus=2, object_store_mb=1024),
             workload=workload,

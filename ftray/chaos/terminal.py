@@ -108,7 +108,7 @@ def _failures(run: Run) -> list[str]:
     hit = {pid for fault in run.faults for pid in fault.pids}
     failed = [check.name for check in run.checks if check.verdict == "failed"]
     lost = sum(hit.isdisjoint((death.pid, death.node_pid)) for death in (*run.deaths, *run.lost))
-    return failed + ([f"{lost} process{'es' * (lost > 1)} lost that no fault had hit"] if lost else [])
+    return failed + ([f"{lost} process{'es' if lost > 1 else ''} lost that no fault had hit"] if lost else [])
 
 
 def _lines(text: str) -> str:

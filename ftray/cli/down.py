@@ -44,8 +44,8 @@ def _show(answer: dict[str, Any]) -> None:
     machines = answer["machines_removed"]
     heads = len(answer["stopped"])
     click.echo(
-        f"The cluster {visible(answer['name'])} is down: removed {machines} machine{'s' * (machines != 1)}, "
-        f"stopped {heads} head{'s' * (heads != 1)}."
+        f"The cluster {visible(answer['name'])} is down: removed {machines} machine{'s' if machines != 1 else ''}, "
+        f"stopped {heads} head{'s' if heads != 1 else ''}."
     )
 
 

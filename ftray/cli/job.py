@@ -108,7 +108,7 @@ def _name(job: Answer) -> str:
 
 
 def _show_status(job: Answer) -> None:
-    restarts = f" after {job['restarts']} restart{'s' * (job['restarts'] > 1)}" if job["restarts"] else ""
+    restarts = f" after {job['restarts']} restart{'s' if job['restarts'] > 1 else ''}" if job["restarts"] else ""
     verb = {"SUCCEEDED": "succeeded", "FAILED": "failed", "STOPPED": "was stopped"}.get(job["status"])
     click.echo(
         f"Job '{_name(job)}' {f'{verb}{restarts}. Status:' if verb else f'has{restarts} the status'} {job['status']}"

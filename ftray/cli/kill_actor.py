@@ -39,5 +39,5 @@ def command(connect: Connect, actor: str, restart: bool) -> dict[str, Any]:
     """
     from ftray.admin.actions import kill_actor
 
-    with connect(f"Kill {'and restart ' * restart}the actor {actor!r}") as connection:
+    with connect(f"Kill {'and restart ' if restart else ''}the actor {actor!r}") as connection:
         return kill_actor(connection, actor, restart)

@@ -172,7 +172,9 @@ def _task_keys(row: dict[str, Any]) -> dict[str, Any]:
     keys["owner"] = f"{row['owner_type'].lower()} {row['owner_pid']}" if row["owner_pid"] else ""
     keys["pid"] = row["worker_pid"]
     if row["end_time_ms"] is None:
-        return keys | {"waits": row["reason"] or (f"running on worker pid {row['worker_pid']}" * (state == "RUNNING"))}
+        return keys | {
+            "waits": row["reason"] or (f"running on worker pid {row['worker_pid']}" if state == "RUNNING" else "")
+        }
     if is_call and row["name"] == row["func_or_class_name"]:  # `name` of an ended call has always lacked the class
         keys["name"] = row["name"].rpartition(".")[2]
     keys["duration_us"] = row["duration_us"] or 0

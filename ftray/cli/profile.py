@@ -25,7 +25,7 @@ def _title(answer: dict[str, Any]) -> str:
     return (
         f"{target['kind']} {target['id' if target['kind'] == 'job' else 'name']}: {answer['samples']:,} samples of "
         f"{'CPU' if answer['cpu_only'] else 'wall-clock'} time in {answer['duration_s']} s, from {count} "
-        f"process{'es' * (count != 1)}"
+        f"process{'es' if count != 1 else ''}"
     )
 
 

@@ -73,9 +73,9 @@ def run_program(
             *(("--compare", x) for x in program.compare),
             *(("--ignore", x) for x in program.ignore),
         ]
-        flags = [str(word) for pair in pairs if pair[1] is not None for word in pair] + ["--as-ray"] * as_ray
+        flags = [str(word) for pair in pairs if pair[1] is not None for word in pair] + (["--as-ray"] if as_ray else [])
         target = ["-m", module] if module else [program.path]
-        arguments = ["--", *program.arguments] * bool(program.arguments)
+        arguments = ["--", *program.arguments] if program.arguments else []
         return shlex.join(["ftray", "sim", "run", *target, *chosen, *flags, *arguments])
 
     def replay(seed: int, only: Sequence[int] | None) -> str:

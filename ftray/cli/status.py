@@ -198,7 +198,9 @@ def _heads(report: dict[str, Any]) -> Iterator[RenderableType]:
         return
     missing = [each for each in heads if each["role"] == "away"]
     leader = next((f"the leader is {each['at']}" for each in heads if each["role"] == "leader"), "there is no leader")
-    yield Text(f"{len(heads) - len(missing)} of {len(heads)} heads answer; {leader}", "red" * bool(report["problem"]))
+    yield Text(
+        f"{len(heads) - len(missing)} of {len(heads)} heads answer; {leader}", "red" if report["problem"] else ""
+    )
     for each in missing:
         remedy = "start it again, or see `ftray heads replace`"
         yield Text(f"head {each['at']} is missing ({visible(each['why'])}): {remedy}", "yellow")
@@ -231,7 +233,8 @@ def _nodes(nodes: list[dict[str, Any]], answers: list[dict[str, Any]], roles: di
         used = {name: each - free.get(name, 0) for name, each in node["resources"].items()} if free is not None else {}
         in_use = ", ".join(f"{amount(name, each)} {name}" for name, each in sorted(used.items()) if each > 0)
         role = roles.get(node.get("endpoint", ""), "")
-        role = "leader" if role == "leader" and state != "dead" else "head" * bool(role or node["node_id"] in heads)
+        if role != "leader" or state == "dead":
+            role = "head" if role or node["node_id"] in heads else ""
         row = (node["node_id"][:12], state, role, node["hostname"], str(node["pid"]), offers, in_use)
         rows.add(*row, style={"alive": "", "dead": "dim"}.get(state, "yellow"))
     return rows
@@ -257,7 +260,7 @@ def _workers(answers: list[dict[str, Any]]) -> Iterator[RenderableType]:
     actors = {actor["actor_id"]: actor["class_name"] for actor in _all(answers, "actors")}
     workers = [each for each in _all(answers, "workers") if each["state"] not in _UNUSED]
     workers.sort(key=lambda worker: bool(worker.get("idle")))
-    rows = Rows("worker", *["node"] * several, "process", "state", "job", "runs")
+    rows = Rows("worker", *(["node"] if several else []), "process", "state", "job", "runs")
     for worker in workers[:WORKERS_SHOWN]:
         runs = actors.get(worker["actor_id"], "") or worker["running"]
         state = "idle" if worker.get("idle") else worker["state"].lower() + ", waits in get" * worker["blocked"]
@@ -266,6 +269,6 @@ def _workers(answers: list[dict[str, Any]]) -> Iterator[RenderableType]:
     if workers:
         yield rows
     unused = Counter(each["state"].lower() for each in _all(answers, "workers") if each["state"] in _UNUSED)
-    counts = [f"{len(workers) - WORKERS_SHOWN} more in use"] * (len(workers) > WORKERS_SHOWN)
+    counts = [f"{len(workers) - WORKERS_SHOWN} more in use"] if len(workers) > WORKERS_SHOWN else []
     if counts := counts + [f"{count} {state}" for state, count in sorted(unused.items())]:
-        yield f"{'other ' * bool(workers)}workers: {', '.join(counts)} (ftray list workers)"
+        yield f"{'other ' if workers else ''}workers: {', '.join(counts)} (ftray list workers)"

@@ -36,7 +36,7 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
         yield _launches(changing)
     for key, label, style in (("waiting", "waits for a node:", "yellow"), ("infeasible", "fits no node type:", "red")):
         for row in status[key][:ROWS_SHOWN]:
-            what = f"{row['count']} {row['kind']}{'s' * (row['count'] != 1)} of {row['shape']}"
+            what = f"{row['count']} {row['kind']}{'s' if row['count'] != 1 else ''} of {row['shape']}"
             yield Text.assemble((label, style), visible(f" {what} ({row['reason']})"))
         if len(status[key]) > ROWS_SHOWN:
             yield f"and {len(status[key]) - ROWS_SHOWN} more (ftray status --json)"

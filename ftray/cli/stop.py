@@ -110,7 +110,7 @@ def stop_nodes(
 def _action(sessions: list[dict[str, Any]], force: bool) -> str:
     heads = sum(bool(each.get("head")) for each in sessions)
     counts = [(heads, "head"), (len(sessions) - heads, "other node" if heads else "node")]
-    nodes = " and ".join(f"{count} {kind}{'s' * (count > 1)}" for count, kind in counts if count)
+    nodes = " and ".join(f"{count} {kind}{'s' if count > 1 else ''}" for count, kind in counts if count)
     return f"{'Kill' if force else 'Stop'} {nodes}"
 
 

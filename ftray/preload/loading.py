@@ -362,5 +362,6 @@ def _threads() -> list[str]:
     names = []
     for thread in os.listdir("/proc/self/task"):
         with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/comm") as file:  # It may have ended.
-            names += [file.read().strip()] * (int(thread) != os.getpid())
+            if int(thread) != os.getpid():
+                names.append(file.read().strip())
     return [name for name in names if name not in FORK_AWARE_THREADS]

@@ -148,4 +148,4 @@ def _bracket(match: re.Match[str]) -> str:
         beyond = [(low, high) for low, high in (*gaps, (at, sys.maxunicode)) if low <= high]
     # No name contains NUL. It goes first, where some other characters have a special meaning.
     inner = "".join(sorted(plain - set("\0/]-"))) + "".join(f"{chr(low)}-{chr(high)}" for low, high in beyond)
-    return f"[{']' * (']' in plain)}\0{inner}{'-' * ('-' in plain)}]"
+    return f"[{']' if ']' in plain else ''}\0{inner}{'-' if '-' in plain else ''}]"

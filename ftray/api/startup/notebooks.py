@@ -126,8 +126,8 @@ def _is_behind(task: TaskRecord, has_tasks: bool, actors: Collection[bytes]) -> 
 
 def _describe(tasks: list[TaskRecord]) -> str:
     names = [*dict.fromkeys(x.function.name if x.actor is None else f"{x.actor.name}.{x.method}" for x in tasks)]
-    shown = ", ".join(names[:NAMES_MAX]) + ", ..." * (len(names) > NAMES_MAX)
-    return f"{len(tasks):,} unfinished task{'s' * (len(tasks) > 1)} ({shown})"
+    shown = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
+    return f"{len(tasks):,} unfinished task{'s' if len(tasks) > 1 else ''} ({shown})"
 
 
 def _tell(text: str) -> None:

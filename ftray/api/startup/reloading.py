@@ -71,7 +71,7 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
     for each in gc.get_objects():  # Edits are rare, whereas a registry would cost every `options` call.
         if _is_remote(each):
             each._ftray_redefine(_present(each.__wrapped__, modules))  # noqa: SLF001
-    names = ", ".join(modules[:NAMES_MAX]) + ", ..." * (len(modules) > NAMES_MAX)
+    names = ", ".join(modules[:NAMES_MAX]) + (", ..." if len(modules) > NAMES_MAX else "")
     if environment.uris:
         return (
             f"{names} changed, but workers keep the files that runtime_env has uploaded. To upload them again, call "

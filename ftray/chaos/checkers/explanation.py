@@ -67,7 +67,7 @@ class Explanation:
         else:
             lines.append(f"At the beginning {either}.")
         if any(each is not self.culprit for each in self.contradiction):
-            lines.append(f"From there these operations cannot be ordered{' (a minimal set)' * self.minimal}:")
+            lines.append(f"From there these operations cannot be ordered{' (a minimal set)' if self.minimal else ''}:")
             lines += _listed(self.contradiction)
         elif self.minimal:
             lines.append("From there its result is impossible, regardless of the other operations.")

@@ -103,7 +103,7 @@ class Model(ABC):
             )
         if count != len(operation.arguments):
             raise UnknownActionError(
-                f"{operation}: {operation.action} of a {self.name} takes {count} argument{'s' * (count != 1)}, "
+                f"{operation}: {operation.action} of a {self.name} takes {count} argument{'s' if count != 1 else ''}, "
                 f"not {len(operation.arguments)}"
             )
 
@@ -328,7 +328,7 @@ class FifoQueue(Model):
 
     def show(self, state: State) -> str:
         assert isinstance(state, tuple)
-        shown = ", ".join(map(repr, state[:8])) + ", …" * (len(state) > 8)
+        shown = ", ".join(map(repr, state[:8])) + (", …" if len(state) > 8 else "")
         return f"the queue holds {shown}" if state else "the queue is empty"
 
     def check(self, operation: Operation) -> None:

@@ -75,8 +75,10 @@ class StreamReport:
 
     def __str__(self) -> str:
         counts = [counted(self.changes, "change")]
-        counts += [counted(self.resumptions, "resumption")] * (self.resumptions > 0)
-        counts += [counted(self.snapshots, "snapshot")] * (self.snapshots > 0)
+        if self.resumptions > 0:
+            counts.append(counted(self.resumptions, "resumption"))
+        if self.snapshots > 0:
+            counts.append(counted(self.snapshots, "snapshot"))
         head = f"{self.name} ({', '.join(counts)})"
         return f"in order: {head}" if self.ok else "\n".join([f"not in order: {head}", *shown(self.problems)])
 

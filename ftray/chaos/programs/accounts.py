@@ -158,8 +158,9 @@ def line_of(program: Program, step: Transfer | Collect | Inspect | Audit) -> str
         lists = f"[{', '.join(audited(program, step))}], [{', '.join(pair for _, pair in pairs)}]"
         return f"probe.audit({step.id}, lambda: audit({step.id}, {lists}))"
     if isinstance(step, Transfer):
-        how = [f'receipts="{step.receipts}"'] * (step.receipts != "drop")
-        how += [f"sleep={step.sleep_ms / 1000}"] * bool(step.sleep_ms)
+        how = [f'receipts="{step.receipts}"'] if step.receipts != "drop" else []
+        if step.sleep_ms:
+            how.append(f"sleep={step.sleep_ms / 1000}")
         call = f"{step.target}.pay.remote({', '.join([str(step.id), *payment_arguments(step), *how])})"
         if step.background:
             return call

@@ -105,11 +105,16 @@ class Expectations:
         """What a step that is no read may raise."""
         faults = self._faults
         steps = self._program.steps
-        errors = {*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)}
+        errors = set(NO_ROOM if faults.disk_full else ())
+        if faults.head_faults:
+            errors.add(NO_HEAD)
         if any(isinstance(step, s.Put | s.Call) and step.copies > 1 for step in steps):
             errors |= self._of_copying().errors
         if any(isinstance(step, s.Queue) for step in steps):
-            errors.update([ACTOR_DIED] * self.may_lose_state(0), [CRASHED] * (faults.in_turn >= CRASHES_FATAL))
+            if self.may_lose_state(0):
+                errors.add(ACTOR_DIED)
+            if faults.in_turn >= CRASHES_FATAL:
+                errors.add(CRASHED)
         return frozenset(errors)
 
     def must_take_effect(self, call: s.Call) -> bool:
@@ -180,7 +185,7 @@ class Expectations:
             return self._of_items(maker.target, self._ranges[maker.id], to_end=maker.rest)
         if isinstance(maker, s.Actor):
             needs_head = maker.own_group and self._faults.head_faults > 0
-            return _all_of([self._of_arguments(maker), _may(*[NO_HEAD] * needs_head)])
+            return _all_of([self._of_arguments(maker), _may(NO_HEAD) if needs_head else _may()])
         assert isinstance(maker, s.Call)
         if maker.kind == "dynamic":
             return self._of_items(name, range(maker.count), to_end=True)
@@ -198,20 +203,23 @@ class Expectations:
         kept = self._of_children(source)
         self._events = events
         made = _all_of([self._of_arguments(source), self._of_cancelling(source, False)])
-        parts = [self._of_call(call, False), kept, made, _may(*[NOT_KEPT] * bool(made.errors or kept.errors))]
+        parts = [self._of_call(call, False), kept, made, _may(NOT_KEPT) if made.errors or kept.errors else _may()]
         return _all_of(parts)
 
     def _of_copying(self) -> Expected:
         """`copies=2` needs two nodes that take copies, at the time of the call."""
         faults = self._faults
         too_few = faults.node_deaths + faults.drains >= self._program.shape.nodes
-        return _may(*[NO_COPIES] * bool(too_few or faults.silences or faults.disk_full))
+        return _may(NO_COPIES) if too_few or faults.silences or faults.disk_full else _may()
 
     def _of_put(self, size: int) -> Expected:
         """What the driver has put is on its node, which only the disk can fail."""
         if not self.is_stored(size):
             return Expected()
-        return _may(*[LOST] * bool(self._faults.corruptions), *NO_ROOM * bool(self._faults.disk_full))
+        errors = [LOST] if self._faults.corruptions else []
+        if self._faults.disk_full:
+            errors += NO_ROOM
+        return _may(*errors)
 
     def _of_arguments(self, step: s.Call | s.Actor) -> Expected:
         literals = sum(arg.size for arg in step.args)
@@ -241,7 +249,8 @@ class Expectations:
             spent = call.hangs + faults.total + self.own_kills() * bool(faults.total) + ALWAYS * self.may_time_out(call)
             ends = not _exceeds(call.hangs, budget) or bool(faults.total)
             return Expected(
-                ends, frozenset([TIMED_OUT] * (_exceeds(spent, budget) and bool(call.hangs or self.may_time_out(call))))
+                ends,
+                frozenset([TIMED_OUT] if _exceeds(spent, budget) and (call.hangs or self.may_time_out(call)) else []),
             )
         if call.fails <= self.planned_retries(call):
             return Expected()
@@ -264,12 +273,12 @@ class Expectations:
         if faults.disk_full and (stored or self.is_stored(call.sizes[0])):
             parts.append(_may(*NO_ROOM))
         if faults.head_faults:
-            parts.append(_may(*[NO_HEAD] * bool(call.children or call.actor)))
+            parts.append(_may(NO_HEAD) if call.children or call.actor else _may())
         return _all_of([*parts, self._of_cancelling(call, lost)])
 
     def _of_cancelling(self, call: s.Call, lost: bool) -> Expected:
         if any(isinstance(event, s.Cancel) and event.target in call.defines for event in self._events):
-            return _may(CANCELLED, *[NOT_REBUILT] * lost)
+            return _may(CANCELLED, NOT_REBUILT) if lost else _may(CANCELLED)
         return Expected()
 
     def _node_retries(self) -> int:
@@ -293,17 +302,22 @@ class Expectations:
         spent = self.planned_retries(call) + kills + ALWAYS * self.may_time_out(call)
         if call.retries is not None:
             spent += self._node_retries()
-        errors = [NO_MEMORY] * (faults.memory_kills > (OOM_RETRIES if self.retries_of(call) else 0))
+        errors = [NO_MEMORY] if faults.memory_kills > (OOM_RETRIES if self.retries_of(call) else 0) else []
         if _exceeds(spent, self.retries_of(call)):
-            errors += [CRASHED] * bool(crashes) + [NODE_DIED] * (crashes > kills)
+            if crashes:
+                errors.append(CRASHED)
+            if crashes > kills:
+                errors.append(NODE_DIED)
             if lost and call.retries == 0:
-                errors += [NOT_REBUILT, LOST] if faults.corruptions else [NOT_REBUILT] * (not spared)
+                errors += [NOT_REBUILT, LOST] if faults.corruptions else ([NOT_REBUILT] if not spared else [])
             elif lost and call.retries is not None:
-                errors += [EXHAUSTED] + [LOST] * bool(faults.corruptions)
+                errors += [EXHAUSTED, LOST] if faults.corruptions else [EXHAUSTED]
         if call.retries == 0 and not spared and self._cut_by_drain(call):
             errors += [CRASHED, NODE_DIED]
         if self._is_removed(call.where.group):
-            errors += ["TaskPlacementGroupRemoved", *[NOT_REBUILT] * lost]
+            errors.append("TaskPlacementGroupRemoved")
+            if lost:
+                errors.append(NOT_REBUILT)
         return _may(*errors)
 
     def _is_spared(self, step: s.Call | s.Actor) -> bool:

@@ -173,7 +173,10 @@ class Ledger:
         if faults.may_lose_all_copies and (stored or payment.via != "value"):
             errors.update((OWNER_DIED, LOST, NOT_REBUILT))
         if stored:
-            errors.update([LOST, NOT_REBUILT] * bool(faults.corruptions), NO_ROOM * bool(faults.disk_full))
+            if faults.corruptions:
+                errors.update([LOST, NOT_REBUILT])
+            if faults.disk_full:
+                errors.update(NO_ROOM)
         return errors
 
     def _errors(self) -> set[str]:

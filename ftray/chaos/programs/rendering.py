@@ -127,7 +127,7 @@ class _Renderer:
         )
         head = head.rstrip() + "\n"
         text = "\n".join([head, *(text for method, text in methods.items() if method in self._methods[name])])
-        parameters = ", bundle=None" * has_bundle
+        parameters = ", bundle=None" if has_bundle else ""
         def_, await_ = ("async def", "await ") if loop else ("def", "")
         return text.format(name=name, def_=def_, await_=await_, loop=loop, parameters=parameters)
 
@@ -135,7 +135,8 @@ class _Renderer:
         names = ", ".join(step.defines)
         match step:
             case s.Put():
-                yield f"{names} = ftray.put(mix({step.id}, {step.size}){f', copies={step.copies}' * (step.copies > 1)})"
+                copies = f", copies={step.copies}" if step.copies > 1 else ""
+                yield f"{names} = ftray.put(mix({step.id}, {step.size}){copies})"
             case s.Call():
                 yield f"{names} = {self._call(step)}"
             case s.Actor():
@@ -171,10 +172,11 @@ class _Renderer:
                 self._features.add("open")
                 yield f"{names} = inner({step.target})"
             case s.Cancel():
-                how = ", force=True" * step.force + ", recursive=False" * (not step.recursive)
-                yield f"ftray.cancel({step.target}{how})"
+                force = ", force=True" if step.force else ""
+                recursive = "" if step.recursive else ", recursive=False"
+                yield f"ftray.cancel({step.target}{force}{recursive})"
             case s.Kill():
-                yield f"ftray.kill({step.target}{', no_restart=False' * step.restart})"
+                yield f"ftray.kill({step.target}{', no_restart=False' if step.restart else ''})"
             case s.Exit():
                 self._need_method(step.target, "exit")
                 yield f"{step.target}.exit.remote({step.id})"
@@ -186,11 +188,12 @@ class _Renderer:
             case s.Read():
                 yield f"probe.read({step.id}, lambda: {self._read(step)})"
             case s.Wait():
-                how = f", num_returns={step.count}" * (step.count > 1) + ", fetch_local=False" * (not step.fetch_local)
-                yield f"ftray.wait([{', '.join(step.refs)}]{how})"
+                count = f", num_returns={step.count}" if step.count > 1 else ""
+                fetch = "" if step.fetch_local else ", fetch_local=False"
+                yield f"ftray.wait([{', '.join(step.refs)}]{count}{fetch})"
             case s.Prefetch():
                 self._features.add("prefetch")
-                yield f"prefetch([{', '.join(step.refs)}]){'.exception()' * step.wait}"
+                yield f"prefetch([{', '.join(step.refs)}]){'.exception()' if step.wait else ''}"
             case s.Pause():
                 yield f"probe.pause({step.id})"
             case _:

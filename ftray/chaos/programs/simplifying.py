@@ -52,7 +52,11 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
         may_be_plain = not any(call.backpressure or call.concurrency_group for call in calls)
         if step.durable:
             needed = any(call.kind in ("recall", "view") for call in calls)
-            return [{"cpus": 0}, {"checkpoint_every": 0}, *[{"checkpoint_every": 0, "durable": False}] * (not needed)]
+            return [
+                {"cpus": 0},
+                {"checkpoint_every": 0},
+                *([{"checkpoint_every": 0, "durable": False}] if not needed else []),
+            ]
         changes = [{"cpus": 0}, {"restarts": 0}, {"retries": 0}, {"own_group": False}]
         return [*changes, {"style": "plain"}] if may_be_plain else changes
     return _FIXED_DEFAULTS.get(type(step), [])

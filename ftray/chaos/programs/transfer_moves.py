@@ -70,7 +70,8 @@ class TransferDrawer:
         payments = tuple(self._payment(sender, rng.choice(receivers), onward) for _ in range(count))
         background = self._has("background")
         yield s.Transfer(self._next_id(), sender, payments, receipts, self._sleep_ms(), background)
-        self._keepers += [sender] * (receipts == "keep")
+        if receipts == "keep":
+            self._keepers.append(sender)
         if rng.random() < (0.6 if background else 0.25):
             yield s.Pause(self._next_id())
         victim = sender if rng.random() < 0.65 else rng.choice(rng.choice(payments).route)

@@ -115,7 +115,7 @@ class _Case:
         Adds the variables that can no longer be lost to `seen`.
         """
         step = outcome.step
-        allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
+        allowed = " or ".join((["the value"] if expected.value else []) + sorted(expected.errors))
         what = f"reading {', '.join(read.refs)}"
         if outcome.error:
             if outcome.error not in expected.errors:

@@ -334,7 +334,7 @@ class ScriptEngine(Engine):
         """What the faults have left out."""
         reached = {callee.name for trial in self._judge.trials for hit in trial.hits for callee in hit.callees}
         missed = sorted({site.callee.name for site in self._sites} - reached)
-        return [f"the death of {listed(missed, aiming.NAMES_MAX)}, which no fault was seen to strike"] * bool(missed)
+        return [f"the death of {listed(missed, aiming.NAMES_MAX)}, which no fault was seen to strike"] if missed else []
 
 
 class AimedEngine(ScriptEngine):
@@ -379,7 +379,9 @@ class AimedEngine(ScriptEngine):
         count = 1 if declared else spec.nodes
         amounts = {"CPU": node["num_cpus"], "GPU": node.get("num_gpus"), **node.get("resources", {})}
         has = ", ".join(f"{amount:g} {name}" for name, amount in amounts.items() if amount)
-        self.run.cluster = f"{spec.heads} heads, the driver's node, and {count} node{'s' * (count > 1)} with {has}"
+        self.run.cluster = (
+            f"{spec.heads} heads, the driver's node, and {count} node{'s' if count > 1 else ''} with {has}"
+        )
         if declared:
             self._note(f"resources from the program's init(): {has}")
         with Cluster(
@@ -478,7 +480,9 @@ class AimedEngine(ScriptEngine):
         count = sum(fault.at_ms is not None for fault in self.run.faults)
         gaps = [] if any(self._judge.failures()) else aiming.gaps(self._sites, self._injected)
         if not self._sites:
-            gaps = ["the program ran no task and called no actor" + " on a node that may be hit" * bool(self._against)]
+            gaps = [
+                "the program ran no task and called no actor" + (" on a node that may be hit" if self._against else "")
+            ]
         text = f"{count} of {len(self.run.faults)} planned faults were injected, one in each run"
         if not gaps and not count:
             gaps = ["no fault struck"]

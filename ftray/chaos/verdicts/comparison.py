@@ -62,7 +62,7 @@ class Expectation:
             return f"{self._first.size_bytes:,} bytes" if self._same("digest") else ""
         count = len(self._first.lines) if self._by_checksum else self._template.compared
         count += self._first.omitted if self._by_checksum or self._same("omitted_checksum") else 0
-        return f"{count:,} line{'s' * (count > 1)}" if count else ""
+        return f"{count:,} line{'s' if count > 1 else ''}" if count else ""
 
     @property
     def has_values(self) -> bool:
@@ -198,7 +198,8 @@ def _shown(found: Mismatch, usual: Content) -> Difference:
             _cut(line, 0, SHOWN_CHARS) for line in lines[len(pairs) : SHOWN_LINES]
         ]
         details += [f"{sign} {line}" for line in shown]
-        details += [f"{sign} and {len(lines) - SHOWN_LINES:,} more"] * (len(lines) > SHOWN_LINES)
+        if len(lines) > SHOWN_LINES:
+            details.append(f"{sign} and {len(lines) - SHOWN_LINES:,} more")
     if missing and unexpected:
         wanted, got = _around_change(missing[0], unexpected[0], QUOTED_CHARS)
         text = f"has {_quoted(got)} instead of {_quoted(wanted)}"
@@ -208,7 +209,9 @@ def _shown(found: Mismatch, usual: Content) -> Difference:
         text = f"{'repeats' if unexpected[0] in usual.lines else 'has the extra line'} {_quoted(unexpected[0])}"
     more = max(len(missing), len(unexpected)) - 1
     return Difference(
-        text + f", and {more:,} more line{'s differ' if more > 1 else ' differs'}" * (more > 0), details, _growth(found)
+        text + (f", and {more:,} more line{'s differ' if more > 1 else ' differs'}" if more > 0 else ""),
+        details,
+        _growth(found),
     )
 
 
@@ -227,7 +230,7 @@ def _around_change(one: str, other: str, chars: int) -> tuple[str, str]:
 
 
 def _cut(line: str, begin: int, chars: int) -> str:
-    return "…" * (begin > 0) + line[begin : begin + chars] + "…" * (len(line) > begin + chars)
+    return ("…" if begin > 0 else "") + line[begin : begin + chars] + ("…" if len(line) > begin + chars else "")
 
 
 def _quoted(line: str) -> str:

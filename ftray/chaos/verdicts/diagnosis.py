@@ -89,12 +89,15 @@ class _Effects:
         return bool(self.files or self.external or self.calls)
 
     def __str__(self) -> str:
-        parts = [f"writes {listed(self.files)}"] * bool(self.files) + self.external
-        return "it " + " and ".join(parts + [f"calls {listed(self.calls)}"] * bool(self.calls))
+        parts = [f"writes {listed(self.files)}"] if self.files else []
+        parts += self.external
+        if self.calls:
+            parts.append(f"calls {listed(self.calls)}")
+        return "it " + " and ".join(parts)
 
 
 def listed(names: Sequence[str], most: int = NAMES_MAX) -> str:
-    return ", ".join(names[:most]) + f" and {len(names) - most:,} more" * (len(names) > most)
+    return ", ".join(names[:most]) + (f" and {len(names) - most:,} more" if len(names) > most else "")
 
 
 def read_only_writes(facts: Facts) -> list[Diagnosis]:
@@ -204,8 +207,9 @@ def _of_durable_actor(finding: Finding, callee: Callee, effects: _Effects, facts
     if effects and finding.kind == "hang":
         found.append(_held(name, effects))
     elif effects and (not found or finding.kind == "file" or finding.growth > 0):
-        advice = [IDEMPOTENT] * bool(effects.files or effects.external)
-        advice += [FROM_DURABLE] * bool(effects.calls)
+        advice = [IDEMPOTENT] if effects.files or effects.external else []
+        if effects.calls:
+            advice.append(FROM_DURABLE)
         found.append(
             f"{name} keeps its state, but what a repeated call does outside it happens twice ({effects}): "
             + "; ".join(advice)
@@ -227,7 +231,8 @@ def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, fact
     found = []
     if not callee.retries:
         return [
-            f"{name} has max_retries=0, so its work was lost: allow retries" + f", and {IDEMPOTENT}" * bool(effects)
+            f"{name} has max_retries=0, so its work was lost: allow retries"
+            + (f", and {IDEMPOTENT}" if effects else "")
         ]
     if effects:
         found.append(_of_effects(finding, hit, name, effects))
@@ -249,15 +254,18 @@ def _of_effects(finding: Finding, hit: Hit, name: str, effects: _Effects) -> str
         return _held(name, effects)
     takes = "pass what it takes (from a queue) as an argument"
     if hit.halfway and finding.growth <= 0:
-        advice = ["write to a temporary name and rename"] * bool(effects.files) + [takes] * bool(effects.calls)
+        advice = ["write to a temporary name and rename"] if effects.files else []
+        if effects.calls:
+            advice.append(takes)
         advice.append("keep its writes idempotent")
         cause = f"{name} left its work half done ({effects}), and its retry did not make up for it"
         return f"{cause}: {', and '.join(advice)}"
-    advice = [IDEMPOTENT] * bool(effects.files or effects.external)
+    advice = [IDEMPOTENT] if effects.files or effects.external else []
     if effects.calls:
         advice.append(
             "a task calls an actor at least once, also a durable one: make the method idempotent, or call it from the "
             "driver or from a durable actor"
         )
-        advice += [takes] * (finding.growth < 0)
+        if finding.growth < 0:
+            advice.append(takes)
     return f"{name} ran again, so its side effects happened twice ({effects}): {'; '.join(advice)}"

@@ -311,7 +311,7 @@ def _failed_check(failed: Sequence[tuple[Trial, Finding]], disturbed_count: int)
 
 
 def _runs(count: int) -> str:
-    return f"{count:,} run{'s' * (count != 1)}"
+    return f"{count:,} run{'s' if count != 1 else ''}"
 
 
 def _sum(lines: list[str]) -> int:

@@ -45,7 +45,9 @@ def review(references: Sequence[Observation], trials: Sequence[tuple[str, Observ
             found.compared.append(f"the file {name} ({expectation.compared})")
     left += dict.fromkeys(name for _, each in trials for name in each.written if name not in names)
     if left:
-        found.unchecked.append(f"the written file{'s' * (len(left) > 1)} {listed(left)}, which --compare does not name")
+        found.unchecked.append(
+            f"the written file{'s' if len(left) > 1 else ''} {listed(left)}, which --compare does not name"
+        )
     return found
 
 

@@ -60,7 +60,7 @@ def describe(name: str, first_path: str | None, as_ray: bool = False, **fields: 
         folder=folder,
         import_path=tuple(path),
         compare=compare,
-        libraries=(ALIAS,) * aliased,
+        libraries=(ALIAS,) if aliased else (),
         environment={key: value for key, value in os.environ.items() if key not in _VOLATILE},
         **fields,
     )

@@ -55,7 +55,9 @@ class FailedSeed:
             f"{'Then' if story else 'Without any fault,'} {self.message}",
             *(f"  {x}" for x in self.details),
         ]
-        lines += [f"Remedy: {self.remedy}"] * bool(self.remedy) + [f"Replay: {self.replay}"]
+        if self.remedy:
+            lines.append(f"Remedy: {self.remedy}")
+        lines.append(f"Replay: {self.replay}")
         return "\n  ".join([f"Seed {self.seed} fails:", *map(visible, lines)])
 
 
@@ -176,7 +178,7 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
         return Check(
             RESULTS, "failed", first.message, [f"seed {first.seed}, after: {'; '.join(first.story)}", *first.details]
         )
-    gaps = [f"the death of {listed(list(tally.spared), NAMES_MAX)}"] * bool(tally.spared)
+    gaps = [f"the death of {listed(list(tally.spared), NAMES_MAX)}"] if tally.spared else []
     gaps += [f"{_count(count, 'run')} in which {why}" for why, count in tally.excused.most_common(2)]
     called = tally.called.union(search.first.outcome.usage if search.first is not None else ())
     if tally.faults and (missed := sorted(called - tally.interrupted)):
@@ -234,4 +236,4 @@ def _notes(search: Search) -> list[str]:
 
 
 def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}{'s' * (number != 1)}"
+    return f"{number:,} {what}{'s' if number != 1 else ''}"

@@ -84,7 +84,7 @@ class Imports:
     def libraries(self) -> tuple[str, ...]:
         """The libraries that the run has imported or failed to import, which is better done before the next run."""
         aliased = "ftray.compat" in sys.modules and sys.modules["ftray.compat"].is_installed()
-        return (ALIAS,) * aliased + tuple(x for x in self._asked if x not in self._before and _is_library(x))
+        return ((ALIAS,) if aliased else ()) + tuple(x for x in self._asked if x not in self._before and _is_library(x))
 
 
 def _is_library(name: str) -> bool:

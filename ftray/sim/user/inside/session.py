@@ -95,7 +95,7 @@ class Sessions:
         head = self._cluster.home
         count = program.nodes or (1 if states_resources else NODES)
         cpus = next(each for each in (program.num_cpus, wanted["num_cpus"], NUM_CPUS) if each is not None)
-        nodes = f"{count} {'spot ' * bool(self._labels)}node{'s' * (count > 1)}"
+        nodes = f"{count} {'spot ' if self._labels else ''}node{'s' if count > 1 else ''}"
         self.description = f"a head for the driver, and {nodes} with {cpus:g} CPUs"
         self._started += 1
         head.spec.config = {**wanted["config"], **self._settings}
