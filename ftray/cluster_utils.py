@@ -156,7 +156,8 @@ class Cluster:
         shutdown_at_exit: bool | None = None,
     ) -> None:
         if isinstance(heads, bool):  # the first argument of Ray's class
-            heads, initialize_head = None, heads
+            initialize_head = heads
+            heads = None
         ours = {"heads": heads, "nodes": nodes, "num_cpus": num_cpus, "head_num_cpus": head_num_cpus}
         rays = {
             "initialize_head": initialize_head,

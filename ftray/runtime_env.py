@@ -49,8 +49,10 @@ SETUP = "the set-up of its runtime environment"
 PRELOAD_VARIABLE = "FTRAY_PRELOAD_LIBRARIES"
 """The variable that turns preloading off. With "0" in `env_vars`, the workers of that environment are not preloaded."""
 
-PRELOAD_MAX, MODULE_NAME_BYTES_MAX = 200, 200
-"""The most modules that `preload` names, and that a library server is asked for; and the longest name."""
+PRELOAD_MAX = 200
+"""The most modules that `preload` names, and that a library server is asked for."""
+MODULE_NAME_BYTES_MAX = 200
+"""The longest name of a module to preload."""
 
 SETUP_TIMEOUT_S = 600
 """The default of `config["setup_timeout_seconds"]`."""

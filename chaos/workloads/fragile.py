@@ -115,7 +115,8 @@ class NodeWork:
 
     def lend(self, name: str) -> None:
         """Reads the objects of the previous call, so that some object always has just one copy."""
-        (earlier, refs), self._kept = self._kept, (name, ftray.get(self._keeper.put.remote(name)))
+        earlier, refs = self._kept
+        self._kept = (name, ftray.get(self._keeper.put.remote(name)))
         _expect(earlier, ftray.get(_on(self._reader, borrow).remote(refs)))
 
     def spread(self, name: str) -> None:

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 
 SIZE_MB = 64
 PART_MB = 32
-PARTS_MIN, PARTS_MAX = 4, 128
-"""Beyond the maximum, partitions grow instead, because the number of chunks is its square."""
+PARTS_MIN = 4
+PARTS_MAX = 128
+"""The most partitions. Beyond that they grow instead, because the number of chunks is its square."""
 KEY_BYTES = 8
 FACTOR = 0x9E3779B97F4A7C15
 """Odd, so the keys are all different; and they are spread evenly, as multiples of the golden ratio are."""

@@ -614,7 +614,8 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
         from ftray.api.startup.joining import leave
 
         try:
-            core, cluster_ends = session._ftray_core, _node is not None and session.address_info["head"]
+            core = session._ftray_core
+            cluster_ends = _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
             if failure is None and not cluster_ends and session.session_dir:
                 job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)

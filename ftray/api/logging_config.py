@@ -66,7 +66,8 @@ class _Formatter(logging.Formatter):
         self._config = config
 
     def format(self, record: logging.LogRecord) -> str:
-        record.message, record.asctime = record.getMessage(), self.formatTime(record)
+        record.message = record.getMessage()
+        record.asctime = self.formatTime(record)
         more = {name: getattr(record, name, None) for name in self._config.additional_log_standard_attrs}
         more |= _ids() | {name: value for name, value in vars(record).items() if name not in STANDARD}
         trace = self.formatException(record.exc_info) if record.exc_info else ""

@@ -44,8 +44,12 @@ DRAIN_RETRY_MS = 2_000.0
 PROVIDER_BACKOFF_MS = Backoff(1_000.0, 30_000.0)
 TYPE_BACKOFF_MS = Backoff(1_000.0, 120_000.0)
 RETRY_AFTER_MAX_MS = 600_000.0
-SHORT_LIFE_MS, SHORT_LIVES_FREE, SHORT_LIVES_FORGOTTEN_MS = 10_000.0, 5, 300_000.0
-"""Nodes that keep dying right after they join are replaced with backoff."""
+SHORT_LIFE_MS = 10_000.0
+"""A node that dies this soon after joining has had a short life. Such nodes are replaced with backoff."""
+SHORT_LIVES_FREE = 5
+"""How many short lives of one node type are tolerated before the backoff begins."""
+SHORT_LIVES_FORGOTTEN_MS = 300_000.0
+"""The time without a short life after which the backoff is reset."""
 UNKNOWN_TYPE = NodeType(name="unknown", resources={})
 
 

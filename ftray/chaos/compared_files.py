@@ -23,8 +23,12 @@ from ftray.chaos.verdicts.observation import Content, content_of
 
 FILES_MAX = 10_000
 CHUNK_BYTES = 1 << 20
-SCANNED_MAX, WRITTEN_MAX, WRITTEN_BYTES_MAX = 5_000, 200, 4 << 20
-"""Of files that are not named: how many entries of the folder are looked at, and how much is read."""
+SCANNED_MAX = 5_000
+"""The most entries of the folder that are scanned for written files which `--compare` does not name."""
+WRITTEN_MAX = 200
+"""The most such files that are read."""
+WRITTEN_BYTES_MAX = 4 << 20
+"""The most bytes of such files that are read."""
 _SQLITE = b"SQLite format 3\0"
 _SQLITE_PARTS = ("-wal", "-shm", "-journal")
 

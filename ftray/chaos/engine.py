@@ -50,8 +50,10 @@ STEP_S = 0.005
 SAMPLE_MS = 100.0
 SAMPLES_MAX = 20_000
 """Beyond this, every other sample is dropped and the sampling rate is halved, so a week fits into a report."""
-CONVERGE_S, CONVERGE_ROUNDS = 60.0, 4
-"""After the last fault, the workload has this long plus the time of this many rounds."""
+CONVERGE_S = 60.0
+"""The time that the workload has to finish after the last fault, in addition to `CONVERGE_ROUNDS`."""
+CONVERGE_ROUNDS = 4
+"""The number of rounds whose duration is added to `CONVERGE_S`."""
 S_PER_MB = 0.1
 """Extra time for a round, per megabyte. A small machine needs minutes to sort 2 GB."""
 GRACE_S = 30.0
@@ -155,12 +157,14 @@ class Engine:
         except KeyboardInterrupt:
             run.outcome = "interrupted"
         except (InvalidRunError, FtrayError, OSError) as error:
-            run.outcome, run.error = "broken", f"the harness has failed: {error}" if _is_system(error) else str(error)
+            run.outcome = "broken"
+            run.error = f"the harness has failed: {error}" if _is_system(error) else str(error)
         except harness_errors.HarnessError as error:
             run.outcome = "broken"
             run.error = f"{INTERNAL_ERROR}\n{error}"
         except Exception:  # must not look like a failed check
-            run.outcome, run.error = "broken", f"{INTERNAL_ERROR}\n{traceback.format_exc()}"
+            run.outcome = "broken"
+            run.error = f"{INTERNAL_ERROR}\n{traceback.format_exc()}"
         if run.phases:
             run.phases[-1].end_ms = self._now()
         self._notify("end")

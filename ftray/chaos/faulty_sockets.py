@@ -31,8 +31,10 @@ from ftray.chaos.conditions import ANY_MEMBER, CLEAR, PathState
 from ftray.chaos.harness_errors import guarded
 from ftray.chaos.trace import clock_ms
 
-IDLE_POLL_S, BUSY_POLL_S = 0.02, 0.002
-"""How often a process polls the board, without and with pending data."""
+IDLE_POLL_S = 0.02
+"""How often a process without pending data polls the board."""
+BUSY_POLL_S = 0.002
+"""How often a process with pending data polls the board."""
 RETRANSMIT_MS = 200.0
 
 
@@ -212,7 +214,8 @@ class FaultySocket(socket.socket):
         """Applies the conditions and sends the data that is due. Returns whether more is pending."""
         if self._syn_lost or self._timed_out:
             return False
-        (leaving, arriving), now = self._paths(), clock_ms()
+        leaving, arriving = self._paths()
+        now = clock_ms()
         self._cut_since = (self._cut_since or now) if leaving.cut or arriving.cut else None
         # In a one-way cut neither end receives acknowledgements, so both time out.
         if self._cut_since is not None and 0 < self._timeout_ms < now - self._cut_since:

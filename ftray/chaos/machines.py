@@ -110,7 +110,8 @@ class Machines:
         self._vacant.append(name)
 
     def _rename(self, former: str, name: str) -> None:
-        self._spaces[name], self._numbers[name] = self._spaces.pop(former), self._numbers.pop(former)
+        self._spaces[name] = self._spaces.pop(former)
+        self._numbers[name] = self._numbers.pop(former)
         self._cut = {(name if a == former else a, name if b == former else b) for a, b in self._cut}
 
     def _make(self, name: str, number: int) -> None:

@@ -120,7 +120,8 @@ def _take_nodes(context: FaultContext, kind: FaultKind) -> Injection:
             context.add_like(node)
 
     made = Injection(f"{len(nodes)} nodes at once", [node.pid for node in nodes], at_ms, workers=workers)
-    made.recovered, made.restored = injector.tasks_retried(context, workers, at_ms), context.again(replace)
+    made.recovered = injector.tasks_retried(context, workers, at_ms)
+    made.restored = context.again(replace)
     return made
 
 

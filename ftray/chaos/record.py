@@ -41,8 +41,10 @@ LEFT_OUT_MAX = 8
 AFTERMATH_MS = 15_000.0
 """A fault explains its victim's death for this long after it ends, because the heads may have been down."""
 
-RESULTS, LINEARIZABLE, EXACTLY_ONCE = "results", "linearizable", "exactly-once"
-"""The checks that workloads perform."""
+RESULTS = "results"
+LINEARIZABLE = "linearizable"
+EXACTLY_ONCE = "exactly-once"
+"""The names of the checks that workloads perform."""
 READ_ONLY = "read-only"
 UNSEARCHED = "unsearched"
 """The key under which workloads count the operations of histories that were too hard to decide."""

@@ -29,8 +29,10 @@ from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_S = 2.0
 LEADER_S = 0.3
-DRAIN_S, DRAINED_S = 2.0, 30.0
-"""The deadline for tasks on a draining node, and the timeout for the whole drain."""
+DRAIN_S = 2.0
+"""The deadline for tasks on a draining node."""
+DRAINED_S = 30.0
+"""The timeout for the whole drain."""
 RESOURCES = ("num_cpus", "num_gpus", "resources", "labels")
 
 

@@ -36,8 +36,10 @@ if TYPE_CHECKING:
 
 SEED_BITS = 32
 ARGUMENTS = "ftray.chaos.arguments"
-RUNS_MIN, RUNS_MIN_IF_TIMED = 6, 2
-"""A program gets so many runs under faults, however long they take; fewer if the user has set the duration."""
+RUNS_MIN = 6
+"""The fewest runs under faults that a program gets, however long they take."""
+RUNS_MIN_IF_TIMED = 2
+"""The fewest runs under faults if the user has set the duration."""
 
 
 class _Run(click.Command):

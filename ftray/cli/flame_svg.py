@@ -11,8 +11,12 @@ from typing import Any
 
 from ftray.wire.text import visible
 
-WIDTH, MARGIN, HEADING, ROW, CHARACTER = 1200, 10, 36, 20, 7.3
-"""In pixels."""
+WIDTH = 1200
+MARGIN = 10
+HEADING = 36
+ROW = 20
+CHARACTER = 7.3
+"""The dimensions of the graph, in pixels."""
 
 
 def _text(text: str, chars_max: int = 0) -> str:

@@ -205,7 +205,7 @@ def _text_by_key(value: object) -> dict[str, str]:
 
 
 def _stop(own: Any) -> click.Command:
-    """It asks no question, succeeds if no node runs, and kills the nodes that outlast the grace period."""
+    """Builds `ray stop`, which asks nothing, succeeds if no node runs, and kills nodes after the grace period."""
 
     def stop_nodes(force: bool, grace_period: float, address: str | None, session_root: str | None) -> Any:
         try:

@@ -154,7 +154,8 @@ def _ask_nodes(stored: dict[bytes, ObjectLocation], deadline_s: float) -> None:
         node_id = next(iter(waiting))
         object_ids = waiting.pop(node_id)
         if object_ids[BATCH_MAX:]:
-            object_ids, waiting[node_id] = object_ids[:BATCH_MAX], object_ids[BATCH_MAX:]
+            waiting[node_id] = object_ids[BATCH_MAX:]
+            object_ids = object_ids[:BATCH_MAX]
         rows = _copies(node_id, endpoints[node_id], object_ids, deadline_s)
         for index, object_id in enumerate(object_ids):
             here, spilled, others = rows[index] if rows else (node_id in pinned[object_id], None, [])

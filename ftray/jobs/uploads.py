@@ -28,8 +28,9 @@ PINS = b"\0\0\0\0upload-v1"
 """The prefix of pins, in the place of a job id."""
 PIN_MS = 600_000
 PIN_MS_MIN = 60_000
-PINNED_MAX, PINNED_BYTES_MAX = 100, 256 << 20
-"""Beyond these limits, the oldest pins last only `PIN_MS_MIN`."""
+PINNED_MAX = 100
+PINNED_BYTES_MAX = 256 << 20
+"""The limits on pinned packages. Beyond them, the oldest pins last only `PIN_MS_MIN`."""
 MEMBERS_MAX = 200_000
 _URI = re.compile(r"gcs://[\w.+!-]{1,250}\.(zip|whl)", re.ASCII)
 _DIRECTORY_ENTRY = b"PK\x01\x02"

@@ -25,7 +25,8 @@ from ftray.tasks.records import FunctionInfo
 SAMPLES = 8
 KILLED_FACTOR = 1.5
 FUNCTIONS_MAX = 1_024
-"""Of more functions, the oldest lose their samples. Their estimates stay until their next measurement."""
+"""The most functions whose samples are kept. Beyond that, the oldest lose their samples, but keep their estimates
+until their next measurement."""
 LEASES_MAX = 65_536
 """The end of a lease on a lost node is never reported."""
 
@@ -42,7 +43,7 @@ class _History:
     def __init__(self) -> None:
         self.samples: deque[_Sample] = deque(maxlen=SAMPLES)
         self.done_counts: dict[int, int] = {}
-        """By lease: how many of its finished tasks have been counted as small."""
+        """How many of each lease's finished tasks have been counted as small."""
         self.is_retriable = True
 
     @property
@@ -79,7 +80,7 @@ class HeapEstimates:
         self._dispatcher = dispatcher
         self._histories: dict[FunctionInfo, _History] = {}
         self._measured: dict[int, tuple[FunctionInfo, _Sample]] = {}
-        """By lease, until its last measurement, which follows its end."""
+        """The sample of each lease. It is kept until the last measurement, which follows the lease's end."""
 
     def on_grown(self, lease: Lease, size_bytes: int, killed: bool = False) -> None:
         """The lease's worker has grown by so much, and its task still runs."""

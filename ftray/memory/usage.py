@@ -177,7 +177,8 @@ class MemoryGauge:
         those among them that share libraries. Raises OSError."""
         if self._groups is None:
             groups = memory_groups()
-            self._groups, self.dies_whole = groups, dies_whole(system.read_kernel_file, groups)
+            self._groups = groups
+            self.dies_whole = dies_whole(system.read_kernel_file, groups)
         readings = memory_readings(self._groups)
         if self.limit_bytes:
             self.trees.refresh(pids)

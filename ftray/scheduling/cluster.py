@@ -179,7 +179,8 @@ class ClusterView:
     def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
         node = self._node(node_id)
         if labels and node.labels != labels:
-            node.labels, node.ends_s = labels, end_of(labels)
+            node.labels = labels
+            node.ends_s = end_of(labels)
             self._feasible.clear()
             if is_driver_node(labels):
                 self._driver_nodes.add(node_id)

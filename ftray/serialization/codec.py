@@ -461,7 +461,8 @@ def serialize_args(
                     large.append((place, serialize(value)))
             if places is named or not named:
                 break
-            places, items = named, kwargs.items()
+            places = named
+            items = kwargs.items()
         whole: Any = [positional, named] if named else tuple(positional)
         if plain:
             payload = _serialize_plain(whole)

@@ -24,7 +24,8 @@ def open_reader(amd: bool, root: str = "/") -> Reader | None:
         return partial(_read_amd, files) if files else None
     provided = Path(root, WSL_NVML)
     try:
-        nvml, count = ctypes.CDLL(str(provided) if provided.exists() else provided.name), ctypes.c_uint(0)
+        nvml = ctypes.CDLL(str(provided) if provided.exists() else provided.name)
+        count = ctypes.c_uint(0)
         if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
             return None
         handles = [ctypes.c_void_p() for _ in range(count.value)]

@@ -118,10 +118,8 @@ class NodeProcess:
             if answer["ok"]:
                 self._close_output()
                 return answer
-            reported, kind = (
-                str(answer.get("error", "the node failed without reporting a reason")),
-                str(answer.get("kind", "")),
-            )
+            reported = str(answer.get("error", "the node failed without reporting a reason"))
+            kind = str(answer.get("kind", ""))
         except (LookupError, TypeError, ValueError):
             reported = f"the node sent an invalid ready line: {line[:200]!r}"
             kind = ""

@@ -194,7 +194,9 @@ class _Pool:
         return self._finished(worker, value)
 
     def _finished(self, worker: _Worker, outcome: Result) -> bool:
-        first, worker.seed, worker.first = worker.first, None, None
+        first = worker.first
+        worker.seed = None
+        worker.first = None
         go_on = True
         if self._twice and first is None and outcome.ok:
             self._again.append((outcome, worker.hash_seed))

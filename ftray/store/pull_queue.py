@@ -19,8 +19,10 @@ from heapq import heappop, heappush
 
 import msgspec
 
-GET, ARGUMENT, AHEAD = 0, 1, 2
-"""Priorities, the most urgent first."""
+GET = 0
+ARGUMENT = 1
+AHEAD = 2
+"""The priorities of pulls, the most urgent first."""
 
 
 class Pull(msgspec.Struct, eq=False):

@@ -127,7 +127,8 @@ class Ticker:
         returned: list[Any] = []
         with self._lock:
             if call == "wait" and self._paused is not None and self._paused[0] == _identity(refs):
-                (_, progress), self._paused = self._paused, None
+                _, progress = self._paused
+                self._paused = None
             else:
                 progress = Progress(call, self._printer)
         try:

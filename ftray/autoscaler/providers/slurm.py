@@ -113,7 +113,8 @@ class SlurmProvider:
             if job.is_held or job.machine_state is not MachineState.ENDED:
                 self._cancel(job.launch_id, job.job_id)
             self._removed.add(job.job_id)
-        self._jobs, self._listed_at = jobs, time.monotonic()
+        self._jobs = jobs
+        self._listed_at = time.monotonic()
 
     def _cancel(self, launch_id: str, *job_ids: str) -> None:
         """Selects by name, since job ids are reused."""

@@ -46,13 +46,20 @@ from ftray.session import checkpoint_copies, scratch
 from ftray.session.machine import usable_cpus
 
 REFERENCES = 3
-REPEATS_MAX, DIFFERENCES_MIN = 5, 3
-"""An aimed fault is repeated at most so often, until so many runs under faults have differed. A program whose output
-is only usually the same would otherwise fail by chance."""
-SLOWED_S, SLOWED_S_MIN, SLOWED_SITES_MAX = 1.2, 0.3, 8
-"""A slowed run takes so much longer, which changes even a timing in whole seconds. The delay is divided among sites."""
-HANG_FACTOR, HANG_S = 2, 10.0
-"""A run hangs after so many times the longest undisturbed run, plus these seconds, without a fault or progress."""
+REPEATS_MAX = 5
+"""The most repetitions of an aimed fault."""
+DIFFERENCES_MIN = 3
+"""How many runs under faults must differ. A program whose output is only usually the same would otherwise fail by
+chance."""
+SLOWED_S = 1.2
+"""The delay of a slowed run, which is divided among its sites. It changes even a timing in whole seconds."""
+SLOWED_S_MIN = 0.3
+"""The shortest delay of one site."""
+SLOWED_SITES_MAX = 8
+"""The most sites that are delayed in one run."""
+HANG_FACTOR = 2
+"""A run hangs after this many times the longest undisturbed run, plus `HANG_S`, without a fault or progress."""
+HANG_S = 10.0
 LOOK_MS = 250.0
 EXIT_S = 2.0
 REPLIED_MS = 20.0
@@ -186,7 +193,8 @@ class ScriptEngine(Engine):
         now_ms = clock_ms()
         workload = self.suite.workload
         if now_ms - self._looked_ms > LOOK_MS:
-            self._looked_ms, started = now_ms, self._watch.started()
+            self._looked_ms = now_ms
+            started = self._watch.started()
             if started != self._started and (self._repeating or started <= 2 * self._usual_calls):  # not polling
                 self._progress_ms = now_ms
             self._started = started
@@ -241,7 +249,8 @@ class ScriptEngine(Engine):
                 text = f"the workload fails without any fault: {failure.text}"
                 raise InvalidRunError(text, [*failure.details, *again * (number > 0)])
             by_name = {site.name: site for site in (*self._sites, *self._watch.sites())}
-            self._sites, self._usual_calls = list(by_name.values()), self._watch.started()
+            self._sites = list(by_name.values())
+            self._usual_calls = self._watch.started()
         if workload.compare and not any(each.files for each in self._judge.references):
             raise InvalidRunError(f"the program has written no file that matches {', '.join(workload.compare)}")
 

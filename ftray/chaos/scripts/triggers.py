@@ -231,7 +231,9 @@ class _Observer(TaskObserver):
     def _current(self) -> _Worker:
         folder = os.readlink(self._link)
         if self._worker is None or folder != self._folder:
-            ended, self._worker, self._folder = self._worker, _Worker(folder, self._node), folder
+            ended = self._worker
+            self._worker = _Worker(folder, self._node)
+            self._folder = folder
             if ended is not None:
                 ended.close()
         return self._worker

@@ -42,8 +42,9 @@ _PROCESSES = r"(?:workers|(?:worker )?process(?:es|\(es\))|worker\(s\)|pids)"
 _PROCESSES_BEFORE = re.compile(rf"\b{_PROCESSES}(?: used| seen)?[:= ]{{1,3}}$", re.IGNORECASE)
 _PROCESSES_AFTER = re.compile(rf" (?:distinct |different |unique )?{_PROCESSES}(?!\w)", re.IGNORECASE)
 _NODES_USED = re.compile(r"\bnodes used[:= ]{1,3}$", re.IGNORECASE)
-_ON, _NODES = re.compile(r"\b(?:on|across) $"), re.compile(r" (?:distinct |different )?node(?:s\b|\(s\))")
-"""A bare number of nodes may be that of a graph, and so a result."""
+_ON = re.compile(r"\b(?:on|across) $")
+_NODES = re.compile(r" (?:distinct |different )?node(?:s\b|\(s\))")
+"""Together with `_ON`, matches "on 3 nodes". A bare number of nodes may be that of a graph, and so a result."""
 _KEY_BEFORE = re.compile(r"[{,] ?['\"]?$")
 _KEY_AFTER = re.compile(r"['\"]?: ")
 _PROCESS_WORD = re.compile(r"(?<![a-z])(?:pids?|workers?|process(?:es)?|nodes?)(?![a-z])", re.IGNORECASE)

@@ -20,8 +20,10 @@ import msgspec
 from ftray.chaos.verdicts.facts import Fact
 from ftray.tasks.unread_errors import GUTTER
 
-KEPT_LINES, KEPT_BYTES = 5_000, 256 << 10
-"""So much of the start of a text is kept, and as much of its end. The middle is reduced to a checksum."""
+KEPT_LINES = 5_000
+"""The most lines that are kept of the start of a text, and of its end. The middle is reduced to a checksum."""
+KEPT_BYTES = 256 << 10
+"""The most bytes that are kept of the start of a text, and of its end."""
 SNIFFED_BYTES = 8192
 """Data with a NUL this near its start is binary."""
 

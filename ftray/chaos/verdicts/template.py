@@ -37,8 +37,10 @@ from ftray.chaos.verdicts.lines import (
 
 ROUNDING = 1e-9
 """The relative error that is always allowed in a float with many decimals."""
-SPREAD_MAX, SPREAD_MARGIN = 1e-5, 30
-"""Floats that differ by less than this fraction vary in their last digits. They may then vary by so many times more."""
+SPREAD_MAX = 1e-5
+"""Floats that differ by less than this fraction vary only in their last digits."""
+SPREAD_MARGIN = 30
+"""How many times more than in the undisturbed runs such floats may vary."""
 JOINED_MAX = 32
 """Up to this many columns, all combinations that stay together are found."""
 NAMED_SHAPES_MAX = 100

@@ -28,7 +28,8 @@ def adopt_rays_cluster(module: Any) -> None:
 
         def __init__(self, *args: Any, **options: Any) -> None:
             if args and isinstance(args[0], bool) and (len(args) > 1 or set(options) <= set(RAYS_ARGUMENTS)):
-                args, options = (), dict(zip(RAYS_ARGUMENTS[: len(args)], args, strict=True), **options)
+                options = dict(zip(RAYS_ARGUMENTS[: len(args)], args, strict=True), **options)
+                args = ()
             if args or not set(options) <= set(RAYS_ARGUMENTS):
                 super().__init__(*args, **options)
                 return

@@ -23,8 +23,10 @@ from ftray.sim.search import CRASH, SAFETY, Result
 
 EFFICIENCY = "efficiency"
 TIMER_FACTORS = (0.01, 100.0)
-SCALED_SHARE, SCALED_LENGTH_MS = 0.1, 3_000.0
-"""So many seeds are run with each factor. Longer programs get fewer such runs, because fast ticks cost much."""
+SCALED_SHARE = 0.1
+"""The share of seeds that also run with each of `TIMER_FACTORS`."""
+SCALED_LENGTH_MS = 3_000.0
+"""Programs longer than this get fewer such runs, because fast ticks are costly."""
 TIMINGS = 6
 """The timing of messages alone can change a schedule's length. So a run is too slow only if it is so beside this many
 runs without limits, each with another timing."""

@@ -131,7 +131,9 @@ def run(
 
 def _simulate(program: Program, kinds: tuple[FaultKind, ...], request: Request) -> Result:
     if _Kept.interpreters is None or _Kept.pid != os.getpid():
-        _Kept.interpreters, _Kept.search, _Kept.pid = Interpreters(min(usable_cpus(), 8)), None, os.getpid()
+        _Kept.interpreters = Interpreters(min(usable_cpus(), 8))
+        _Kept.search = None
+        _Kept.pid = os.getpid()
         atexit.register(close)
     search, _Kept.search = _Kept.search, None
     try:

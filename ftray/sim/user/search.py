@@ -34,8 +34,10 @@ from ftray.sim.user.records import Order, Outcome, Program, SimulationError, Tri
 T = TypeVar("T")
 
 PROBES_MAX = 5
-PLAIN_RUNS, MORE_PLAIN_RUNS = 4, 12
-"""Undisturbed runs at the start, and further ones before a difference is believed."""
+PLAIN_RUNS = 4
+"""The number of undisturbed runs at the start."""
+MORE_PLAIN_RUNS = 12
+"""The number of further undisturbed runs before a difference is believed."""
 DELAYS_MS = (60.0, 1_700.0)
 REPEAT_EVERY = 16
 OTHER_SEEDS = 12
@@ -46,8 +48,11 @@ ENDLESS_MAX = 3
 """The search ends after so many runs that had to be stopped, because each takes many seconds."""
 STEPS_FACTOR = 20
 STEPS_EXTRA = 50_000
-CPU_FACTOR, CPU_MIN_S = 20.0, 15.0
-"""The limits of a run under faults, relative to an undisturbed one."""
+"""A run under faults may take `STEPS_FACTOR` times the steps of an undisturbed run, and this many more."""
+CPU_FACTOR = 20.0
+"""The CPU limit of a run under faults, as a multiple of what an undisturbed run takes."""
+CPU_MIN_S = 15.0
+"""The lowest CPU limit of a run under faults."""
 
 
 @dataclass

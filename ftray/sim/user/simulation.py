@@ -91,7 +91,8 @@ def simulate(search: Search, request: Request, on_seed: Callable[[], object] = b
     except (SimulationError, UndisturbedRunError, KeyboardInterrupt) as error:
         return conclude(search, report, request.replay, error)
     except Exception:  # must not look like a failed check
-        report.outcome, report.error = "broken", f"{record.INTERNAL_ERROR}\n{traceback.format_exc()}"
+        report.outcome = "broken"
+        report.error = f"{record.INTERNAL_ERROR}\n{traceback.format_exc()}"
         report.checks = []
         report.diagnosis = None
         return Result(report=report, seeds=search.tally.seeds, failed_seeds=[], failures=[])

@@ -134,7 +134,8 @@ def run_shuffling(
 ) -> Any:
     """Computes a task of a shuffle, like `run_watched`. Input shards follow the values, output shards follow the
     result."""
-    values, stores = values[: len(needs)], step.open(values[len(needs) :])
+    stores = step.open(values[len(needs) :])
+    values = values[: len(needs)]
     result = run_around(
         around or [], key, list(values), lambda: run_node(key, run, (*needs, *stores), *values, *stores.values())
     )

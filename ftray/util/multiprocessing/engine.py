@@ -182,7 +182,9 @@ class Engine:
                 self._track(Run(number, batch), ref)
                 return result.outcome()
             if isinstance(error, Exception) and not raised_by_handler(error):
-                ok, value, took_us = False, _unread(error), 0.0
+                ok = False
+                value = _unread(error)
+                took_us = 0.0
             else:  # interrupted: the call continues and its result is dropped
                 self._track(Run(number, batch), ref)
                 raise

@@ -32,8 +32,12 @@ from ftray.worker.core import get_core
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.user_calls import SeparateCalls
 
-CALL, MAP, STAR = 0, 1, 2
-"""The form of a batch's `items`: `(args, kwargs)` of one call, a list of arguments, or a list of argument tuples."""
+CALL = 0
+"""A batch's `items` are the `(args, kwargs)` of one call."""
+MAP = 1
+"""A batch's `items` are a list of arguments."""
+STAR = 2
+"""A batch's `items` are a list of argument tuples."""
 PICKLED = 8
 """Flag added to the above: `items` is pickled."""
 KEPT_MAX = 256

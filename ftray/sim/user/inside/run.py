@@ -59,8 +59,10 @@ LATENCIES_MS = (0.1, 0.3, 1.0)
 TURN_MS = 120.0
 """How long the cluster runs between two jumps of the clock: a heartbeat and its reply."""
 QUIET_MS = 300.0
-HANG_MS, POLLING_HANG_MS = 600_000.0, 400 * 86_400_000.0
-"""Without any call, if the program has no deadline and if it has one."""
+HANG_MS = 600_000.0
+"""How long a program that waits for no deadline may make no call before it counts as hung."""
+POLLING_HANG_MS = 400 * 86_400_000.0
+"""How long a program that waits for a deadline may make no call before it counts as hung."""
 COLLECT_EVERY_STEPS = 20_000
 BLOCKED_S = 5.0
 TAIL_BYTES = 64 << 10
@@ -370,7 +372,8 @@ class Run:
         outcome.transcript = self._text(self._transcript[self._shown :][-TAIL_BYTES:])
         outcome.value = self._driver.value
         outcome.excuse = triggers.excuse or (self._driver.excuse if triggers.fired else "")
-        outcome.fired, outcome.hits = [x.fault for x in triggers.fired], [x.blamed() for x in triggers.fired]
+        outcome.fired = [x.fault for x in triggers.fired]
+        outcome.hits = [x.blamed() for x in triggers.fired]
         outcome.story = triggers.story()
         outcome.spared = list(triggers.spared)
         outcome.usage = self._calls.usage
