@@ -58,7 +58,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     lease_linger_ms: int = 100
     """How long an owner keeps an idle lease that no other owner needs."""
     lease_want_max: int = 256
-    """The most leases one owner asks for in one scheduling class. From 256 on, it counts for each node in use."""
+    """The most leases one owner asks for in one scheduling class. A value of 256 or more applies to each node in
+    use."""
     pipeline_depth_max: int = 256
     """The most tasks in flight to one worker."""
     pipeline_work_ms: float = 4.0
@@ -119,13 +120,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     node_link_linger_ms: int = 2_000
     """The links between two other nodes close when neither has needed them for this long."""
     node_avoid_ms: int = 60_000
-    """How long a node is avoided that fails tasks which succeed elsewhere, or whose disk is full; 0 turns that off."""
+    """How long a node is avoided if it fails tasks that succeed elsewhere, or its disk is full; 0 turns that off."""
     task_max_retries: int = 3
     """The default `max_retries` of tasks; -1 is unlimited."""
     task_node_retries: int = 100
     """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
     fatal_node_losses: int = 5
-    """A constructor, or a task without `max_retries`, fails when it appears to have killed so many nodes; 0: never."""
+    """A constructor, or a task without `max_retries`, fails when it appears to have killed this many nodes; 0 means
+    never."""
     task_oom_retries: int = 10
     """Retries of a task whose worker the memory monitor killed; -1 is unlimited. They do not count against
     `max_retries`, but a task with retries disabled gets none.
@@ -173,9 +175,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     protect_results: int = 1
     """0: results get no copies on stable nodes unless `copies=` asks for them."""
     protected_bytes_max: int = 16 << 30
-    """A stable node that holds more objects than this takes no copies that their owners can do without."""
+    """A stable node that holds more objects than this accepts no optional copies."""
     protected_bytes_per_s: int = 200 << 20
-    """The rate at which a stable node takes copies that their owners can do without."""
+    """The rate at which a stable node accepts optional copies."""
     store_room_wait_ms: int = 10_000
     """How long `put` and task results wait for object store space while none can be freed."""
     held_state_bytes_max: int = 2 << 30
@@ -205,9 +207,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     admit_by_memory: int = 1
     """0: tasks start whatever memory their function was measured to need."""
     pace_blocked_workers: int = 1
-    """0: a node starts further workers at once, however much memory those take that are blocked in `get`."""
+    """0: a node starts further workers at once, however much memory the workers blocked in `get` use."""
     stall_after_ms: int = 1_000
-    """A limit that holds work back gives way after this long without progress, or a multiple while tasks run."""
+    """A limit that holds work back is relaxed after this long without progress, or after a multiple of this while tasks
+    run."""
     share_leases: int = 1
     """0: a task never runs on a worker that was leased with larger amounts of resources."""
     share_arguments: int = 1

@@ -171,6 +171,6 @@ def describe(what: str, evidence: Sequence[Loss]) -> str:
         f"{what} appears to kill the node that runs it, so it is not tried again: {len(evidence)} nodes ({nodes}) died "
         f"without notice, each {span} s after it had started there. Look in the logs of these machines for the cause, "
         "such as a container's memory limit or a failing device driver, and request what it needs, as with `memory=`. "
-        "If the machines were taken away, label them with ray.io/market-type=spot, or raise the setting "
+        "If the machines were preempted, label them with ray.io/market-type=spot, or raise the setting "
         "fatal_node_losses"
     )

@@ -160,7 +160,9 @@ def _decorated(context: ClassDefContext) -> None:
 
 def _instance(context: FunctionContext) -> Type:
     """Rejects `Class()`."""
-    context.api.fail("Actors are not made by calling the class: use its remote()", context.context, code=OPERATOR)
+    context.api.fail(
+        "Actors are not created by calling the class: use its remote() method", context.context, code=OPERATOR
+    )
     return context.default_return_type
 
 

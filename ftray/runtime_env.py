@@ -83,7 +83,9 @@ class RuntimeEnvConfig(dict[str, Any]):
         if isinstance(setup_timeout_seconds, bool) or not isinstance(setup_timeout_seconds, int):
             raise UsageTypeError(f"setup_timeout_seconds must be an integer, not {setup_timeout_seconds!r}")
         if setup_timeout_seconds < 1 and setup_timeout_seconds != -1:
-            raise ValueError(f"setup_timeout_seconds must be 1 or more, or -1, not {setup_timeout_seconds}")
+            raise ValueError(
+                f"setup_timeout_seconds must be at least 1, or -1 for no limit, not {setup_timeout_seconds}"
+            )
         if not isinstance(eager_install, bool):
             raise UsageTypeError(f"eager_install must be a bool, not {eager_install!r}")
         super().__init__(setup_timeout_seconds=setup_timeout_seconds, eager_install=eager_install)

@@ -12,7 +12,7 @@ from typing import Any
 
 _CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
 _DEBUGGER = "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it"
-_LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray Core alone"
+_LIBRARY = "it is a library on top of Ray Core, and ftray replaces only Ray Core"
 _UNDER_ALIAS = "a program that imports it from an installed Ray runs on ftray with `ftray run`"
 
 ABSENT = {

@@ -101,7 +101,9 @@ class RuntimeContext:
         context = self._context
         worker = self._core.worker_state
         if worker is None or not context.task_id:
-            raise RuntimeError("is_canceled is for tasks and methods of actors: a program is not cancelled")
+            raise RuntimeError(
+                "is_canceled can be called only in a task or an actor method: a driver cannot be cancelled"
+            )
         return context.cancelled or context.task_id in worker.cancelled
 
     is_cancelled = is_canceled
@@ -144,7 +146,7 @@ class RuntimeContext:
         core = self._core
         if core.worker_state is None:
             raise also(RuntimeError, AssertionError)(
-                "get_assigned_resources is for tasks and actors: a program has no resources of its own"
+                "get_assigned_resources can be called only in a task or an actor: a driver has no assigned resources"
             )
         if own := core.execution and getattr(core.execution.state.running, "resources", None):
             return dict(own)

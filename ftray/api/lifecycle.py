@@ -409,13 +409,13 @@ def current_session() -> Session | None:
 def _already_initialized_message(running: Session) -> str:
     if running is not _session:
         return (
-            "a task or actor belongs to the session that runs it: leave ftray.init() out, or pass "
-            "ignore_reinit_error=True"
+            "a task or actor is already connected to the session that runs it: remove this call of ftray.init(), or "
+            "pass ignore_reinit_error=True"
         )
     if running.auto_initialized:
         return (
-            "a session runs already: the first call of ftray has started it. Call ftray.init() before that one, call "
-            "ftray.shutdown() first, or pass ignore_reinit_error=True"
+            "a session is already running, because an earlier call of ftray started one automatically. Call "
+            "ftray.init() before that call, call ftray.shutdown() first, or pass ignore_reinit_error=True"
         )
     return "ftray.init() was called already: call ftray.shutdown() first, or pass ignore_reinit_error=True"
 
@@ -494,7 +494,10 @@ def _reject_node_options(address: str | None, new_node: Mapping[str, Any]) -> No
     """Raises ValueError if a program that joins a running node has given options for a new one."""
     given = [name for name, value in new_node.items() if value is not None]
     if given:
-        raise ValueError(f"{', '.join(given)} describe a new node, but address={address!r} joins one that runs already")
+        raise ValueError(
+            f"{', '.join(given)} describe a new node, but address={address!r} joins one that is already running: "
+            "remove these arguments, or the address"
+        )
 
 
 def _trace_files(trace: bool | str, session_dir: str) -> TraceFiles | None:
@@ -516,7 +519,7 @@ def _start_session(
 ) -> Session:
     global _session
     if address not in (None, "local"):
-        raise ValueError(f"local_mode=True runs all in this process, but address={address!r} joins a session")
+        raise ValueError(f"local_mode=True runs everything in this process, but address={address!r} joins a session")
     from ftray.api.local import session as local
     from ftray.api.startup.init_arguments import check_environment, check_new_node
 
@@ -584,8 +587,9 @@ def _find(address: str) -> dict[str, Any] | None:
         elsewhere = sessions_at(address, root, State.ELSEWHERE)
         if elsewhere:
             raise ClusterNotFoundError(
-                f"the session in {elsewhere[0]['session_dir']} is that of another container or machine, whose "
-                "memory can't be reached: start a node here with `ftray start`, or call ftray.init() without an address"
+                f"the session in {elsewhere[0]['session_dir']} belongs to another container or machine, whose shared "
+                "memory is not accessible: start a node here with `ftray start`, or call ftray.init() without an "
+                "address"
             )
         raise ClusterNotFoundError(
             f"no node of {'a cluster' if address == AUTO else 'the cluster at ' + address} runs on this machine: "

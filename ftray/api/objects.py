@@ -39,7 +39,9 @@ def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_tra
     TypeError for a reference.
     """
     if isinstance(value, ObjectRef):
-        raise UsageTypeError("ftray.put of an ObjectRef: pass the reference itself, or put a list that contains it")
+        raise UsageTypeError(
+            "ftray.put of an ObjectRef is not allowed: pass the reference itself, or put a list that contains it"
+        )
     if _owner is not None or _tensor_transport is not None:
         raise UsageTypeError(
             "ftray.put has no _owner or _tensor_transport. An object outlives the process that put it while others "
@@ -263,7 +265,7 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
         raise UsageTypeError(_no_generator(call))
     if isinstance(refs, ActorHandle):
         raise UsageTypeError(
-            f"ftray.{call} takes references; an actor handle has none: {call} what a method call returned"
+            f"ftray.{call} takes references; an actor handle is not one: pass the reference that a method call returned"
         )
     if isinstance(refs, str | bytes) or not isinstance(refs, list | tuple):
         raise UsageTypeError(f"ftray.{call} takes an ObjectRef or a list of them, not {type(refs).__name__}")

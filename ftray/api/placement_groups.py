@@ -80,7 +80,7 @@ class PlacementGroup(Bundles):
             core = running_core()
             record = ask_gcs(core, "the placement group", core.gcs.group, self._id)
             if record is None:
-                raise FtrayError(f"placement group {self._id.hex()} is not known (any more)")
+                raise FtrayError(f"placement group {self._id.hex()} is not known to this cluster")
             self._bundles = [dict(bundle.resources) for bundle in record.bundles]
         return self._bundles
 
@@ -202,7 +202,7 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
     """Returns the group with that name in this namespace. Raises ValueError if there is none."""
     if not placement_group_name or not isinstance(placement_group_name, str):
-        raise UsageValueError("the name of a placement group is a non-empty string")
+        raise UsageValueError("the name of a placement group must be a non-empty string")
     core = running_core()
     record = ask_gcs(core, "get_placement_group", core.gcs.named_group, core.runtime.namespace, placement_group_name)
     if record is None:
@@ -277,7 +277,7 @@ def _checked(bundles: Any) -> list[dict[str, float]]:
         except (TypeError, ValueError) as error:
             raise UsageValueError(f"bundle {index}: {error}") from None
         if not amounts:
-            raise UsageValueError(f"bundle {index} asks for nothing: {dict(bundle)!r}")
+            raise UsageValueError(f"bundle {index} requests no resources: {dict(bundle)!r}")
         if MEMORY in amounts:
             amounts[MEMORY] = whole_bytes(amounts[MEMORY])
         specs.append(amounts)

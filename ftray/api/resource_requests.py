@@ -51,7 +51,7 @@ def _request_of(num_cpus: object, bundles: object, selectors: object) -> Resourc
     selectors = _list_of("bundle_label_selectors", selectors)
     if selectors and len(selectors) != len(bundles):
         raise ValueError(
-            f"bundle_label_selectors has {len(selectors)} entries for {len(bundles)} bundles: give one each"
+            f"bundle_label_selectors has {len(selectors)} entries for {len(bundles)} bundles: give one for each bundle"
         )
     for index, bundle in enumerate(bundles):
         if not isinstance(bundle, Mapping):

@@ -25,7 +25,7 @@ class _Match:
             raise UsageValueError(f"{type(self).__name__} needs at least one value")
         for value in values:
             if not isinstance(value, str):
-                raise UsageTypeError(f"values of labels are strings, not {value!r}")
+                raise UsageTypeError(f"label values must be strings, not {value!r}")
         self.values = values
 
     def __eq__(self, other: object) -> bool:
@@ -147,7 +147,9 @@ class PlacementGroupSchedulingStrategy:
             raise UsageValueError(f"placement_group_bundle_index must be an index, or -1 for any bundle, not {index!r}")
         bundles = placement_group.bundle_count if isinstance(placement_group, Bundles) else 0
         if index >= bundles:
-            raise UsageValueError(f"the placement group has {bundles} bundles, and none {index}")
+            raise UsageValueError(
+                f"placement_group_bundle_index {index} is out of range: the placement group has {bundles} bundles"
+            )
         self.placement_group: Any = placement_group
         self.placement_group_bundle_index = index
         self.placement_group_capture_child_tasks = placement_group_capture_child_tasks

@@ -87,8 +87,8 @@ def save_progress(value: Any, *, key: str | None = None) -> None:
         except KeeperError as error:
             progress.warn(
                 f"unsafe {place_of(sys._getframe(1))}",
-                f"the progress is not safe: {error}. The task goes on, but a retry would repeat the work since the "
-                "last save that succeeded",
+                f"the progress could not be saved safely: {error}. The task continues, but a retry would repeat the "
+                "work since the last save that succeeded",
             )
 
 

@@ -209,7 +209,7 @@ class _Reader:
         if _BUILT_IN.get(name.lower(), name) != name:
             raise self._error(path, f"write {_BUILT_IN[name.lower()]}, or tasks will not find this resource")
         if name == "object_store_memory":
-            raise self._error(path, "this is no resource: move it out of resources, into the node type")
+            raise self._error(path, "this is not a resource: move it out of resources, into the node type")
         if name.startswith("node:") or len(name) > TEXT_LENGTH_MAX:
             raise self._error(path, f"a name has at most {TEXT_LENGTH_MAX} characters, and 'node:' is reserved")
         if name == MEMORY:

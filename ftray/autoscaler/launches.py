@@ -257,7 +257,7 @@ class Launches:
             found.setdefault(machine.launch_id, []).append(machine)
         for launch_id in found:
             if launch_id not in self.tracked and self.is_ours(launch_id):
-                reason = "its launch was given up before the machine appeared"
+                reason = "its launch was abandoned before the machine appeared"
                 self._add(LaunchRecord(launch_id, UNKNOWN_TYPE, Phase.TERMINATING, reason, wall_s), now_ms)
         for launch_id, launch in self.tracked.items():
             was_pending = launch.pending

@@ -50,7 +50,7 @@ class FaultKind(StrEnum):
     KILL_GROUP = "kill group", "SIGKILL to two or more nodes at once; new nodes join"
     KILL_NODES = "kill nodes", "SIGKILL to all nodes except the driver's at once; new nodes join"
     PREEMPT_GROUP = "preempt group", "SIGTERM to two or more nodes at once, and SIGKILL 2 s later; new nodes join"
-    PREEMPT_NODES = "preempt nodes", "the same for all nodes except the driver's"
+    PREEMPT_NODES = "preempt nodes", "SIGTERM to all nodes except the driver's, and SIGKILL 2 s later; new nodes join"
     KILL_HEAD = "kill leader", "SIGKILL to the leader, which is restarted", 50, "kill_head"
     KILL_FOLLOWER = "kill follower", "SIGKILL to a follower, which is restarted"
     KILL_DRIVER = "kill driver", "SIGKILL to a driver other than the first", 1000

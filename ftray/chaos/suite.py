@@ -215,7 +215,7 @@ def checked(suite: Suite) -> Suite:
         raise ImpossibleError(("fault",), f"a suite has at most {LINES_MAX:,} [[fault]] tables")
     faults = [_fault(suite, line, spec) for line, spec in enumerate(suite.fault)]
     if sum(_count(suite, spec) for spec in faults) > ALL_FAULTS_MAX:
-        raise ImpossibleError(("fault",), f"that would be more than {ALL_FAULTS_MAX:,} faults in all")
+        raise ImpossibleError(("fault",), f"that would be more than {ALL_FAULTS_MAX:,} faults in total")
     _number(("checks", "recovery_ms"), suite.checks.recovery_ms, 0.001, DURATION_S_MAX * 1000)
     _number(("checks", "slower_max"), suite.checks.slower_max, 0.001, DURATION_S_MAX)
     _number(("checks", "budget_factor"), suite.checks.budget_factor, 0.001, DURATION_S_MAX)
@@ -252,7 +252,9 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
     _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
     _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
     if spec.is_users and spec.size_mb:
-        raise ImpossibleError(("workload", "size_mb"), "a script has no size: give it arguments")
+        raise ImpossibleError(
+            ("workload", "size_mb"), "size_mb does not apply to a script: pass the size in its arguments"
+        )
     _check_script_options(spec)
     if spec.is_users:
         return msgspec.structs.replace(spec, name=SCRIPT)
@@ -272,7 +274,7 @@ def _check_program(spec: WorkloadSpec) -> None:
     if spec.is_users and spec.name not in ("", SCRIPT):
         raise ImpossibleError(("workload", "script"), "a workload has a name or a script, not both")
     if spec.check and not spec.is_users:
-        raise ImpossibleError(("workload", "check"), "only a script has a check of its own")
+        raise ImpossibleError(("workload", "check"), "check applies only to a script or a module")
 
 
 def _check_script_options(spec: WorkloadSpec) -> None:
@@ -321,7 +323,7 @@ def _check_target(suite: Suite, at_target: Path, kind: str, target: str) -> None
     if target in ("node", "nodes", "group") and suite.cluster.nodes < 2 and not suite.cluster.spot:
         raise ImpossibleError(at_target, "the driver's node is spared and is the only one: set nodes to 2 or more")
     if target in ("nodes", "group") and kind != "restart" and not suite.cluster.spot:
-        raise ImpossibleError(at_target, "only spot nodes are taken away in groups: set spot = true in [cluster]")
+        raise ImpossibleError(at_target, "only spot nodes are preempted in groups: set spot = true in [cluster]")
     if target == "driver" and suite.workload.drivers < 2:
         raise ImpossibleError(at_target, "the first driver is spared to verify the run: set drivers to 2 or more")
     if target == "owner" and suite.workload.name not in ("owners", "mixed"):

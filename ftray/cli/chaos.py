@@ -408,7 +408,7 @@ def _with_program_options(
         new = replace(new, round_s=timeout, hang_s=timeout)
     for pattern in new.compare:
         if pattern and Path.cwd().is_relative_to(os.path.realpath(pattern)):
-            raise click.UsageError(f"--compare {pattern} holds the working directory: name the program's own files")
+            raise click.UsageError(f"--compare {pattern} contains the working directory: name the program's own files")
     try:
         return checked(replace(suite, workload=new))
     except ImpossibleError as error:

@@ -93,7 +93,13 @@ def list_command(directory: str) -> dict[str, Any]:
 
 @command.command("delete")
 @directory_argument
-@click.option("--function", "functions", metavar="NAME", multiple=True, help="Only this function's; may be repeated.")
+@click.option(
+    "--function",
+    "functions",
+    metavar="NAME",
+    multiple=True,
+    help="Delete only the checkpoints of this function; may be repeated.",
+)
 @yes_option
 @prints_answer(_show_deleted)
 def delete_command(directory: str, functions: tuple[str, ...]) -> dict[str, Any]:

@@ -35,7 +35,7 @@ def yes_option(function: F) -> F:
         is_flag=True,
         expose_value=False,
         callback=_remember_yes,
-        help="Do not ask. Without a terminal, nothing is asked anyway.",
+        help="Do not ask for confirmation. Without a terminal, the command never asks.",
     )(function)
 
 

@@ -79,7 +79,7 @@ def command(
 
     \b
     Exit codes:
-      0  all is removed, or there was nothing to remove
+      0  everything was removed, or there was nothing to remove
       1  something is left; the message gives the cause, and the command can be repeated
       2  usage error, or a mistake in the file
       3  no cluster was found at the address
@@ -105,7 +105,7 @@ def command(
             if not (gone and at and address_variable()):
                 raise
             # The variable outlives the cluster, and the command must succeed when it is repeated.
-            return {**nothing, "warnings": [f"the cluster at {visible(at)}{origin_of(at)} is not reached: {error}"]}
+            return {**nothing, "warnings": [f"the cluster at {visible(at)}{origin_of(at)} cannot be reached: {error}"]}
         if record is None:
             return nothing
         heads = " and stop the heads" if record.owns_heads else ""

@@ -39,7 +39,9 @@ def _show(answer: dict[str, Any]) -> None:
     show_default=True,
     help="Time for running tasks to finish; 0 ends them at once.",
 )
-@click.option("--reason", default="by ftray drain", help="Text for errors and other nodes' logs.")
+@click.option(
+    "--reason", default="by ftray drain", help="The reason, which appears in errors and in other nodes' logs."
+)
 @click.option("--no-wait", is_flag=True, help="Return once the drain has started.")
 @yes_option
 @on_cluster(_show)

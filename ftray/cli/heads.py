@@ -294,7 +294,7 @@ class _Heads:
             with ToolClient(route, self.token, timeout_s=wait_s, tls_dir=self.tls_dir) as client:
                 if route == head or client.ask(GetHeadStatus())["endpoint"] == head:
                     return client.ask(query)
-        raise ConnectionError(f"{_short(route)} no longer leads to {_short(head)}")
+        raise ConnectionError(f"{_short(route)} no longer reaches {_short(head)}")
 
     def statuses(self) -> dict[str, dict[str, Any]]:
         """The status of each head, by its advertised endpoint. Heads that others name are asked too."""
@@ -323,12 +323,16 @@ class _Heads:
             if self._others:
                 at = ",".join(map(_short, sorted(self._others)))
                 raise _NotReplicated(
-                    f"the node at {at} is not one of several heads: it is its cluster's only head, or no head",
-                    f"to give an only head others, first start one: ftray start --head --address {at} --host HOST "
-                    "--port PORT",
+                    f"the node at {at} is not one of several heads: it is its cluster's only head, or not a head at "
+                    "all",
+                    "to add heads to a cluster that has only one, first start a new head: ftray start --head "
+                    f"--address {at} --host HOST --port PORT",
                     NOT_FOUND,
                 )
-            remedy = "check the address, or start the heads, each with its directory, which has the acknowledged writes"
+            remedy = (
+                "check the address, or start each head again with its own --gcs-dir, which holds the acknowledged "
+                "writes"
+            )
             raise Failure(f"no replicated head answers ({tried})", remedy, NOT_FOUND)
         return found
 
@@ -343,7 +347,7 @@ class _Heads:
             self.failures[endpoint] = getattr(error, "strerror", None) or str(error)
             if isinstance(error, ToolError):
                 self._others.add(endpoint)
-                self.failures[endpoint] = "the node there is no replicated head"
+                self.failures[endpoint] = "the node at that address is not a replicated head"
             return None
         return status
 

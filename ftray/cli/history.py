@@ -82,7 +82,7 @@ def _show_rest(count: int, noun: str) -> None:
 
 
 @click.command("history")
-@click.option("--events", "as_events", is_flag=True, help="List the single events instead.")
+@click.option("--events", "as_events", is_flag=True, help="List the individual events instead of incidents.")
 @click.option(
     "--limit",
     type=click.IntRange(min=1),

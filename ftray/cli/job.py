@@ -216,24 +216,36 @@ def _existing(client: JobSubmissionClient, submission_id: str | None) -> JobDeta
 
 @_job_command("submit", _show_submitted)
 @click.option(
-    "--submission-id", "--job-id", "submission_id", help="The job's id. Repeating a submission starts one job."
+    "--submission-id",
+    "--job-id",
+    "submission_id",
+    help="The job's id. Submitting the same id again does not start a second job.",
 )
 @click.option("--working-dir", metavar="PATH", help="A folder or .zip file to upload; the job runs in a copy.")
 @click.option("--runtime-env", "env_file", metavar="FILE", help="A YAML or JSON file with the runtime environment.")
 @click.option("--runtime-env-json", "env_json", metavar="JSON", help="The runtime environment as a JSON object.")
-@click.option("--metadata-json", "metadata", type=JsonObject(numbers=False), help="Strings to keep with the job.")
+@click.option(
+    "--metadata-json",
+    "metadata",
+    type=JsonObject(numbers=False),
+    help="A JSON object of strings to store with the job.",
+)
 @click.option("--entrypoint-num-cpus", type=Amount(), help="CPUs to reserve for the command itself.")
 @click.option("--entrypoint-num-gpus", type=Amount(), help="GPUs to reserve for the command itself.")
 @click.option("--entrypoint-memory", type=ByteSize(), help="Memory to reserve for the command itself.")
-@click.option("--entrypoint-resources", type=JsonObject(numbers=True), help="Custom resources to reserve for it.")
-@click.option("--entrypoint-label-selector", type=JsonObject(numbers=False), help="Labels that its node must have.")
+@click.option(
+    "--entrypoint-resources", type=JsonObject(numbers=True), help="Custom resources to reserve for the command itself."
+)
+@click.option(
+    "--entrypoint-label-selector", type=JsonObject(numbers=False), help="Labels that the command's node must have."
+)
 @click.option(
     "--max-restarts",
     type=click.IntRange(min=-1),
     default=0,
     metavar="N",
     help="How often to start the command again if its machine dies, or if it has a checkpoint directory and is "
-    "killed; -1: no limit.  [default: 0]",
+    "killed; -1 means unlimited.  [default: 0]",
 )
 @click.option("--as-ray", is_flag=True, help="Make `import ray` give ftray in the job, as `ftray run` does.")
 @click.option("--no-wait", is_flag=True, help="Return once the job is submitted.")
@@ -312,7 +324,8 @@ def logs(connect: Callable[[], JobSubmissionClient], job_id: str, follow: bool) 
 def stop(connect: Callable[[], JobSubmissionClient], job_id: str, grace_s: float | None, no_wait: bool) -> Answer:
     """Stop a job: SIGTERM to its processes, and SIGKILL after the grace time.
 
-    JOB_ID may also be that of a driver that was not submitted. Repeat the command with a shorter --grace to hurry it.
+    JOB_ID may also be that of a driver that was not submitted. Repeat the command with a shorter --grace to send
+    SIGKILL sooner.
     """
     from ftray.job_submission import JobStatus
     from ftray.session.folders import read_session

@@ -61,7 +61,14 @@ class _Request:
 
 @click.command("logs")
 @click.argument("file", required=False)
-@click.option("-n", "--lines", type=click.IntRange(min=0), default=100, show_default=True, help="Lines from the end.")
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(min=0),
+    default=100,
+    show_default=True,
+    help="How many of the last lines to show.",
+)
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--worker", "pid", metavar="ID", help="The files of the worker with this id or process id.")
 @click.option("--actor", metavar="ID", help="The files of this actor's worker; its name also works.")
@@ -301,7 +308,7 @@ def _show_list(answer: dict[str, Any]) -> None:
     for row in answer["files"]:
         by_node.setdefault(row.get("node_id", ""), []).append(row)
     for node_id, rows in by_node.items():
-        directory = directories.get(node_id, "dead; the heads' copies of the ends of its files")
+        directory = directories.get(node_id, "dead; the heads have copies of the last lines of its files")
         host = f" on {rows[0]['hostname']}" if node_id and rows else ""
         _echo(f"node {node_id[:12]}{host}, {directory}:" if node_id else f"{directory}:")
         for row in rows:

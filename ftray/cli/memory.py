@@ -124,7 +124,7 @@ def _show_node(node: dict[str, Any]) -> None:
     if monitor.get("limit_bytes"):
         out.print(
             f"memory: {size(monitor['used_bytes'])} of {size(monitor['limit_bytes'])} of {monitor['where']} in use; "
-            f"over {monitor['threshold_percent']:g} % a worker is killed ({monitor['kills']} so far)"
+            f"above {monitor['threshold_percent']:g} % a worker is killed ({monitor['kills']} so far)"
         )
 
 

@@ -197,7 +197,7 @@ def _read_labels(file: Any) -> dict[str, str]:
 
 def _text_by_key(value: object) -> dict[str, str]:
     if not isinstance(value, dict) or not all(isinstance(each, str) for each in value.values()):
-        raise ValueError("it must have a text for each key")
+        raise ValueError("the value of each key must be a string")
     return value
 
 

@@ -35,8 +35,8 @@ def _show(answer: dict[str, Any]) -> None:
 def command(connect: Connect, actor: str, new_class: str | None, working_dir: str | None) -> dict[str, Any]:
     """Restart the durable ACTOR, parked or alive, from its saved state, and wait until it is alive.
 
-    ACTOR is its name, its id, or a unique prefix of its id. It keeps these, and its handles stay valid. If the state
-    does not load, the actor is parked, and nothing is lost.
+    ACTOR is its name, its id, or a unique prefix of its id. It keeps its name and id, and its handles stay valid. If
+    the state does not load, the actor is parked, and nothing is lost.
 
     \b
     Examples:
@@ -51,7 +51,7 @@ def command(connect: Connect, actor: str, new_class: str | None, working_dir: st
       3  no cluster was found
     """
     if working_dir is not None and new_class is None:
-        raise click.UsageError("--working-dir belongs to new code: give --class too")
+        raise click.UsageError("--working-dir applies only to new code: give --class too")
     from ftray.admin import actor_states
     from ftray.admin.actions import find
 

@@ -30,7 +30,9 @@ def check_python_options(words: Sequence[str]) -> None:
             continue
         for index, letter in enumerate(word[1:], 2):
             if letter in ISOLATING:
-                raise click.UsageError(f"Python's option -{letter} would turn the alias off: leave it out")
+                raise click.UsageError(
+                    f"Python's option -{letter} would stop `import ray` from giving ftray: leave it out"
+                )
             if letter in "cm":
                 return
             if letter in "WX":

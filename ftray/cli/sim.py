@@ -53,7 +53,7 @@ def command() -> None:
 
     `run` simulates your own program; without one, it tests Raft and the GCS with many clients. `programs` runs random
     programs on whole clusters. `scale` counts the traffic of large clusters. `autoscaling` grows and shrinks a cluster.
-    `scheduling` checks that no CPU idles and nobody starves.
+    `scheduling` checks that no CPU idles and no request starves.
 
     \b
     Examples:
@@ -95,7 +95,7 @@ command.add_command(week)
     metavar="FILE",
     help="Write a program's HTML report here. [after a failure, sim-PROGRAM.html in --out]",
 )
-@click.option("--num-cpus", type=Finite(0.001, 1024.0), help="Of each node. [from the program's init(), or 4]")
+@click.option("--num-cpus", type=Finite(0.001, 1024.0), help="The CPUs of each node. [from the program's init(), or 4]")
 @click.option(
     "--cpu-seconds",
     "cpu_limit_s",
@@ -128,7 +128,7 @@ command.add_command(week)
     show_default=True,
     help="Mean pause between a client's operations.",
 )
-@click.option("--small", is_flag=True, help="Small limits, to force many snapshots and messages.")
+@click.option("--small", is_flag=True, help="Use small limits, to force many snapshots and messages.")
 @batch_options
 def run(
     words: tuple[str, ...],
@@ -150,8 +150,8 @@ def run(
 
     With a PROGRAM, workers and nodes die at the worst moments of its calls. A seed fails if the program raises or
     hangs, or if its output, log or files named by --compare differ from undisturbed runs. The failure is shrunk to the
-    fewest faults and told as a story. With --seed it replays exactly, and breakpoint() stops. Time and randomness are
-    virtual, each seed has a fresh working directory, and sockets and subprocesses are refused.
+    fewest faults and reported step by step. With --seed it replays exactly, and breakpoint() stops. Time and randomness
+    are virtual, each seed has a fresh working directory, and sockets and subprocesses are refused.
 
     \b
     Examples:

@@ -50,12 +50,12 @@ def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tu
 @click.option(
     "--swarm/--no-swarm",
     default=None,
-    help="Whether seeds also vary the settings, the mix of faults and the way that they strike. [drawn: 17 in 20]",
+    help="Whether seeds also vary the settings, the mix of faults and how they are injected. [drawn: 17 in 20]",
 )
 @click.option(
     "--spot/--no-spot",
     default=None,
-    help="Whether nodes have market labels, and are taken away in groups. [drawn: 1 in 4 of the swarm seeds]",
+    help="Whether nodes have market labels, and are preempted in groups. [drawn: 1 in 4 of the swarm seeds]",
 )
 @click.option(
     "--scenario",

@@ -76,7 +76,7 @@ def scale(sizes: list[int], jobs: tuple[str, ...], seed: int, with_types: bool, 
 
     \b
     Exit codes:
-      0  all jobs ended right, and messages per task at most doubled from the smallest size to the largest
+      0  all jobs ended correctly, and messages per task at most doubled from the smallest size to the largest
       1  otherwise
       2  usage error
     """

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     show_default=True,
     help="Length of a day; shorten it for a quick check.",
 )
-@click.option("--small", is_flag=True, help="Small limits, which a short day reaches.")
+@click.option("--small", is_flag=True, help="Use small limits, so that a short day reaches them.")
 @json_option
 def week(
     days: int, writes_per_second: float, heads: int, seed: int, day_seconds: float, small: bool, as_json: bool
@@ -56,7 +56,7 @@ def week(
     \b
     Exit codes:
       0  nothing grows
-      1  something does, or something else went wrong
+      1  something grows, or the run failed for another reason
       2  usage error
     """
     from ftray.sim.heads.week import Limits, Options, Week

@@ -68,8 +68,12 @@ def command() -> None:
 @click.option("--num-cpus", type=Amount(), help="CPUs of each node.  [default: those allocated]")
 @click.option("--num-gpus", type=Amount(), help="GPUs of each node.  [default: those allocated]")
 @click.option("--memory", type=ByteSize(), help="Each node's memory for tasks.  [default: 60% of that allocated]")
-@click.option("--object-store-memory", type=ByteSize(), help="Each node's store.  [default: 30% of that allocated]")
-@click.option("--resources", type=JsonObject(numbers=True), metavar="JSON", help="More resources of each node.")
+@click.option(
+    "--object-store-memory",
+    type=ByteSize(),
+    help="The size of each node's object store.  [default: 30% of that allocated]",
+)
+@click.option("--resources", type=JsonObject(numbers=True), metavar="JSON", help="Custom resources of each node.")
 @click.option("--labels", type=JsonObject(numbers=False), metavar="JSON", help="Labels of each node.")
 @click.option(
     "--dashboard-host", metavar="HOST", help="Serve the dashboard on a free port of the heads; 0.0.0.0 opens it to all."

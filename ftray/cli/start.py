@@ -300,7 +300,7 @@ def _grown_directory(directory: str) -> str | None:
     header = stored_header(Path(directory, HEADS_JOURNAL), OS_FILES)
     with contextlib.suppress(ValueError):
         if header and is_salted_cluster_id(bytes.fromhex(os.environ.get("FTRAY_TOKEN", "")), header.cluster_id):
-            warn(f"this head resumes from {directory}, as one of several. For a new cluster, delete that folder.")
+            warn(f"this head resumes from {directory}, as one of several heads. For a new cluster, delete that folder.")
             return directory
     return None
 

@@ -26,7 +26,7 @@ def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
                 answer = client.ask(Replicate())
         except ToolError as error:
             remedy = "if it runs an earlier release, upgrade it first; then try again"
-            raise Failure(f"the head at {where} cannot take another head: {error}", remedy) from None
+            raise Failure(f"the head at {where} cannot accept another head: {error}", remedy) from None
         except (OSError, FtrayError) as error:
             tried.append(f"{where}: {getattr(error, 'strerror', None) or error}")
             continue

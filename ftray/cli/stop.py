@@ -82,7 +82,7 @@ def stop_nodes(
     where = session_root or default_root()
     sessions = _started(where, State.HERE)
     if not sessions:
-        others = "the sessions there belong to another container or machine: stop it from inside"
+        others = "the sessions there belong to another container or machine: run `ftray stop` there"
         raise Failure(
             f"no node started by `ftray start` runs on this machine (looked in {where})",
             others if _started(where, State.ELSEWHERE) else "",

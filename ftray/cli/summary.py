@@ -34,7 +34,7 @@ def _show(answer: dict[str, Any]) -> None:
 
 @click.command("summary")
 @click.argument("kind", type=click.Choice(("tasks", "actors", "objects")))
-@click.option("--job", metavar="JOB_ID", help="Only those of this job.")
+@click.option("--job", metavar="JOB_ID", help="Count only the items of this job.")
 @on_cluster(_show)
 def command(connect: Connect, kind: str, job: str | None) -> dict[str, Any]:
     """Count tasks by function and state, actors by class and state, or objects by call site.

@@ -69,7 +69,11 @@ def _show(answer: dict[str, Any]) -> None:
 
 @click.command("up")
 @click.argument("cluster_file")
-@click.option("--address", metavar="HOST:PORT[,..]", help="Use the running heads there, or auto; start none.")
+@click.option(
+    "--address",
+    metavar="HOST:PORT[,..]",
+    help="Use the heads that already run at this address, or auto, instead of starting new ones.",
+)
 @click.option("-y", "--yes", is_flag=True, expose_value=False, help="Accepted as in Ray; this command never asks.")
 @session_root_option
 @prints_answer(_show)
@@ -177,7 +181,9 @@ def record_of(connection: ClusterConnection, spec: ClusterSpec, head: Head) -> R
     head = msgspec.structs.replace(head, tls_dir=tls_dir_of(connection.address.session) or None)
     endpoints = [each for each in connection.heads()[1] or connection.address.heads if each.startswith("tcp:")]
     if not endpoints:
-        raise Failure("no node can join this cluster, since it belongs to a program", "leave the address out")
+        raise Failure(
+            "no node can join this cluster, because a program started it with ftray.init()", "leave the address out"
+        )
     return Record(
         spec=spec, head=head, endpoints=endpoints, token=connection.address.token.hex(), cluster_id=cluster_id
     )

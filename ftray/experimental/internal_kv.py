@@ -81,12 +81,12 @@ def _key(namespace: Text | None, key: Text) -> bytes:
 
 def _bytes(what: str, given: object, bytes_max: int) -> bytes:
     if not isinstance(given, str | bytes):
-        raise UsageTypeError(f"a {what} in the key-value store is a string or bytes, not {type(given).__name__}")
+        raise UsageTypeError(f"a {what} in the key-value store must be a string or bytes, not {type(given).__name__}")
     data = given.encode() if isinstance(given, str) else bytes(given)
     if len(data) > bytes_max:
         raise ValueError(
-            f"a {what} in the key-value store may have {bytes_max:,} bytes, not {len(data):,}: keep large data in the "
-            "object store or in files"
+            f"a {what} in the key-value store may have at most {bytes_max:,} bytes, not {len(data):,}: keep large "
+            "data in the object store or in files"
         )
     return data
 

@@ -96,8 +96,8 @@ class JobSubmissionClient:
         """Starts the shell command `entrypoint` on the cluster, and returns the submission id.
 
         Local paths in `runtime_env` are uploaded. The `entrypoint_*` resources are reserved for the command itself.
-        If its machine dies, it starts again up to `max_restarts` times (-1: no limit). Repeating a submission with
-        the same `submission_id` and arguments starts nothing. `job_id` is Ray's former name for `submission_id`.
+        If its machine dies, it starts again up to `max_restarts` times (-1 means unlimited). Repeating a submission
+        with the same `submission_id` and arguments starts nothing. `job_id` is Ray's former name for `submission_id`.
         With `as_ray`, `import ray` gives ftray in the job's processes, as under `ftray run`.
 
         `entrypoint_num_cpus`, `entrypoint_num_gpus`, `entrypoint_memory`, `entrypoint_resources` and

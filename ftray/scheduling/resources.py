@@ -289,7 +289,7 @@ class NodeResources:
         Reports only the infeasible resources if there are any, else those that are not free now.
         """
         never = [
-            f"{_show(name, units)} requested, the node has {_show_bare(name, self._total.get(name, 0))} in all"
+            f"{_show(name, units)} requested, the node has {_show_bare(name, self._total.get(name, 0))} in total"
             if self._total.get(name, 0)
             else f"{_show(name, units)} requested, the node has none"
             for name, units in request.units.items()
@@ -298,7 +298,7 @@ class NodeResources:
         if never:
             return "; ".join(never)
         if GPU in request.units and self._available.get(GPU, 0) >= request.units[GPU] and not self.fits(request):
-            return f"{_show(GPU, request.units[GPU])} requested, which is free only in parts of several devices"
+            return f"{_show(GPU, request.units[GPU])} requested, but the free amount is spread over several devices"
         return "; ".join(
             f"{_show(name, units)} requested, {_show_bare(name, max(0, self._available.get(name, 0)))} of "
             f"{_show_bare(name, self._total[name])} free"

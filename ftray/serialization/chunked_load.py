@@ -51,7 +51,7 @@ class _ChunkReader:
         return len(target)
 
     def readline(self) -> bytes:
-        raise ValueError("only old protocols have lines")
+        raise ValueError("readline is not supported: only old pickle protocols need it")
 
 
 @cache

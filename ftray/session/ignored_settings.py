@@ -114,7 +114,10 @@ def overruled_settings(cluster: Config, environ: Mapping[str, str], given: Mappi
         if name not in Config.__struct_fields__:
             yield f"{what} has no effect: ftray has no such setting"
         elif not _is_number(value, actual := getattr(cluster, name)):
-            yield f"{what} has no effect: the cluster's first head has set {name} to {actual}, for all that join it"
+            yield (
+                f"{what} has no effect: the cluster's first head has set {name} to {actual}, which applies to every "
+                "node that joins"
+            )
 
 
 def _is_number(value: object, number: float) -> bool:

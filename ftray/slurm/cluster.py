@@ -176,7 +176,7 @@ class AllocationCluster:
                 elif event.event == "signalled" and event.node == next(iter(self._plan.options)):
                     program.warn(int(event.text))
                 elif event.event == "ended" and event.text:
-                    self._say(f"lost {event.node}: {event.text}; the program goes on")
+                    self._say(f"lost {event.node}: {event.text}; the program continues")
         code = program.process.returncode
         return 128 - code if code < 0 else code
 

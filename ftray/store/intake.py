@@ -22,6 +22,6 @@ class Intake:
         if size > room_bytes:
             return NEARLY_FULL
         if self._busy_until_ms > now_ms + 1000.0:
-            return "it is taking as many bytes as protected_bytes_per_s allows"
+            return "it is already receiving copies at the rate limit protected_bytes_per_s"
         self._busy_until_ms = max(self._busy_until_ms, now_ms) + 1000.0 * size / bytes_per_s
         return ""

@@ -165,7 +165,7 @@ class _PinRequest:
 
 
 def _over(limits: Limits) -> str:
-    return f"spilled objects may have {limits.file_bytes_max:,} bytes in all ({limits.setting})"
+    return f"spilled objects are limited to {limits.file_bytes_max:,} bytes in total ({limits.setting})"
 
 
 class _Lane(Enum):

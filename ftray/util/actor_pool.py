@@ -261,10 +261,10 @@ class ActorPool(Generic[V]):
         if ignore and slot is not None:
             del self._slots[slot.index]
             self._next_return = max(self._next_return, slot.index + 1)
-            text += f"; the call of {slot.result!r} was given up, its actor is busy until it is done"
+            text += f"; the call of {slot.result!r} was abandoned, and its actor stays busy until the call ends"
         elif ignore:
             self._queue.popleft()
-            text += "; the submission was given up before an actor was free for it"
+            text += "; the submission was abandoned before an actor was free for it"
         raise GetTimeoutError(text)
 
     # --- actors ------------------------------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ class ActorPool(Generic[V]):
 
     def push(self, actor: ActorHandle) -> None:
         """Adds an actor. Raises ValueError if it is already in the pool, TypeError if it is not a handle."""
-        _check_actor(actor, "push() takes an actor handle; this")
+        _check_actor(actor, "the argument of push()")
         if actor in self._idle or any(slot.actor == actor for slot in self._slot_of.values()):
             raise ValueError(f"{actor!r} belongs to the pool already")
         self._idle.append(actor)

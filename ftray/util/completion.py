@@ -168,7 +168,7 @@ class Completions(Iterator[R]):
             if object_id in held:
                 for added in ids[:index]:
                     del held[added]
-                raise ValueError(f"each reference is taken once; item {index} ({refs[index]!r}) is a duplicate")
+                raise ValueError(f"each reference may appear only once; item {index} ({refs[index]!r}) is a duplicate")
             held[object_id] = refs[index]
         self._arrivals.add(ids)
 

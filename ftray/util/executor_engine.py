@@ -234,7 +234,7 @@ class Engine:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
     def broken_error(self) -> BrokenFtrayExecutor:
-        error = BrokenFtrayExecutor(f"the executor takes no more calls: {self.broken}")
+        error = BrokenFtrayExecutor(f"the executor accepts no more calls: {self.broken}")
         error.__cause__ = self.broken_by
         return error
 

@@ -50,12 +50,12 @@ def _node_ids(given: Any) -> list[bytes]:
     if given is None:
         return [bytes.fromhex(node_id) for node_id, offers in living.items() if offers.keys() - {"memory"}]
     if isinstance(given, str | bytes) or not isinstance(given, Iterable):
-        raise TypeError(f"nodes must be a list of node ids, as ftray.nodes() has them, not {given!r:.80}")
+        raise TypeError(f"nodes must be a list of node ids, as ftray.nodes() returns them, not {given!r:.80}")
     wanted = list(given)
     for node_id in wanted:
         if not isinstance(node_id, str):
-            raise TypeError(f"the id of a node is a string, as in ftray.nodes(), not {node_id!r:.80}")
+            raise TypeError(f"a node id must be a string, as in ftray.nodes(), not {node_id!r:.80}")
         if node_id not in living:
             known = ", ".join([*living][:8]) + (", ..." if len(living) > 8 else "")
-            raise ValueError(f"no node that lives has the id {node_id!r:.80}: there are {known}")
+            raise ValueError(f"no live node has the id {node_id!r:.80}; the live nodes are {known}")
     return [bytes.fromhex(node_id) for node_id in dict.fromkeys(wanted)]

@@ -31,7 +31,7 @@ def register_serializer(cls: type, *, serializer: Callable[[Any], Any], deserial
         if not callable(function):
             raise TypeError(f"{name} must be a function, not {type(function).__name__}")
     if cls in _FIXED:
-        raise ValueError(f"{cls.__name__} is always sent as it is: make a subclass, and register that")
+        raise ValueError(f"{cls.__name__} cannot have a custom serializer: make a subclass, and register that")
     registered[cls] = lambda value: (deserializer, (serializer(value),))
 
 

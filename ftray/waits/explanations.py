@@ -109,7 +109,7 @@ class Explainer:
         facts = [self._graph.wait(wait) for wait in waits]
         names = [visible(name, LINE_CHARS_MAX) for name in dict.fromkeys(each.name for each in facts)]
         if len(waits) == 1:
-            title = f"{names[0]} waits for work that cannot run before it has ended"
+            title = f"{names[0]} waits for work that cannot start until the waiting call itself has ended"
         elif len(names) == 1:
             title = f"{len(waits)} calls of {names[0]} wait for each other"
         else:

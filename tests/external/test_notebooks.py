@@ -59,7 +59,7 @@ text = cell("ref = slow.remote(); ftray.get(ref)")[1]
 assert "The interrupt has left 1 unfinished task (<lambda>)" in text and "ftray.cancel_all()" in text, text
 
 def follow_the_hint():
-    wait_until(lambda: "This cell waits while earlier work goes on" in shown.getvalue(), 20)
+    wait_until(lambda: "This cell waits while earlier work is still running" in shown.getvalue(), 20)
     assert not ftray.wait([shell.user_ns["ref"]], timeout=0)[0]
     ftray.cancel(shell.user_ns["ref"])
 

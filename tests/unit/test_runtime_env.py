@@ -79,7 +79,7 @@ async def coroutine() -> None:
         ({"worker_process_setup_hook": coroutine}, TypeError, "not a coroutine function"),
         ({"config": 1}, TypeError, "config of runtime_env must be a dict"),
         ({"config": {"eager_instal": True}}, TypeError, "unknown field 'eager_instal'.*did you mean 'eager_install'"),
-        ({"config": {"setup_timeout_seconds": 0}}, ValueError, "1 or more, or -1, not 0"),
+        ({"config": {"setup_timeout_seconds": 0}}, ValueError, "at least 1, or -1 for no limit, not 0"),
         ({"config": {"setup_timeout_seconds": 1.5}}, TypeError, "an integer, not 1.5"),
         ({"config": {"eager_install": "no"}}, TypeError, "eager_install must be a bool"),
     ],

@@ -30,14 +30,14 @@ def check_new_node(new_node: Mapping[str, Any]) -> None:
     store = new_node["object_store_memory"]
     if store is not None:
         if isinstance(store, bool) or not isinstance(store, int | float):
-            raise TypeError(f"object_store_memory is a number of bytes, not {store!r}")
+            raise TypeError(f"object_store_memory must be a number of bytes, not {store!r}")
         if not 1 << 20 <= store < 1 << 60:
             raise ValueError(f"object_store_memory must be at least 1 MiB, not {store} bytes")
     labels = new_node["labels"]
     if labels is None:
         return
     if not isinstance(labels, Mapping) or not all(isinstance(k, str) and isinstance(v, str) for k, v in labels.items()):
-        raise TypeError(f"labels are strings by strings, like {{'zone': 'b'}}, not {labels!r}")
+        raise TypeError(f"labels must be a dict that maps strings to strings, like {{'zone': 'b'}}, not {labels!r}")
     if not all(is_text(text) for label in labels.items() for text in label):
         raise ValueError(f"labels must be valid UTF-8 text, not {labels!r}")
     from ftray.wire.domains import check_labels  # Few programs give labels.

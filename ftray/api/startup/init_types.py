@@ -159,4 +159,4 @@ def check_trace(trace: object, local_mode: object) -> None:
     if not isinstance(trace, bool | str):
         raise TypeError(f"trace must be True, or the name of a folder, not {trace!r}")
     if trace and local_mode:
-        raise ValueError("trace=True shows what nodes and workers do, and with local_mode=True there are none")
+        raise ValueError("trace=True cannot be combined with local_mode=True, which has no nodes or workers to trace")

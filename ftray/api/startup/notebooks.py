@@ -111,8 +111,8 @@ def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
         queued = queued if awaited - interrupted else set()
         if queued and queued == before:
             _tell(
-                f"This cell waits while earlier work goes on: {_describe(earlier)} from before the interrupt. To run "
-                f"this cell first, interrupt it and cancel them: {REMEDY}"
+                f"This cell waits while earlier work is still running: {_describe(earlier)} from before the "
+                f"interrupt. To run this cell first, interrupt it and cancel them: {REMEDY}"
             )
             return
         before = queued

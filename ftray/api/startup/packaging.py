@@ -246,7 +246,9 @@ def _path_of_module(module: ModuleType) -> str:
     top = module.__name__.partition(".")[0]
     module = sys.modules.get(top, module)
     if top == "__main__":
-        raise ValueError("py_modules: the program itself is no module to send: move what is shared into one")
+        raise ValueError(
+            "py_modules: the main program cannot be uploaded as a module: move the shared code into a module of its own"
+        )
     folders = list(getattr(module, "__path__", ()))
     if len(folders) > 1:
         raise ValueError(f"py_modules: {top} is spread over {len(folders)} folders: name them as paths")
@@ -352,7 +354,8 @@ class _Walk:
         named = ", ".join(f"{member.name} ({member.size_bytes:,} bytes)" for member in largest)
         return RuntimeEnvSetupError(
             f"{self.field}: {self.root} has more than {self.bytes_max:,} bytes (the setting package_bytes_max). The "
-            f"largest files up to there are {named}: leave out what is not needed with `excludes` or a .gitignore file"
+            f"largest files found so far are {named}: leave out what is not needed with `excludes` or a .gitignore "
+            "file"
         )
 
 
@@ -439,8 +442,8 @@ def _info(name: str, mode: int) -> zipfile.ZipInfo:
 def _unreadable(field: str, full: str, names: list[str]) -> RuntimeEnvSetupError:
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return RuntimeEnvSetupError(
-        f"{field}: what is in {full} can't all be read: {', '.join(names[:_NAMED_MAX])}{more}. Make it readable, or "
-        "leave it out with `excludes`"
+        f"{field}: some of the content of {full} can't be read: {', '.join(names[:_NAMED_MAX])}{more}. Make it "
+        "readable, or leave it out with `excludes`"
     )
 
 
@@ -461,7 +464,7 @@ def _upload_archive(store: PackageStore, field: str, full: str) -> str:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             check_members(archive, bytes_max)
     except zipfile.BadZipFile as error:
-        raise ValueError(f"{field}: {full} is no zip file: {error}") from None
+        raise ValueError(f"{field}: {full} is not a zip file: {error}") from None
     except PackageError as error:
         raise RuntimeEnvSetupError(f"{field}: {full} can't be used: {error}") from None
     return store.upload(field, full, data, full.rpartition(".")[2])
@@ -479,6 +482,6 @@ def _put(core: Core, what: str, namespace: Namespace, key: bytes, value: bytes) 
     core.runtime.check_open()
     result = ask_gcs(core, "uploading a runtime_env", core.gcs.command, KvPut(namespace, key, value))
     if result is None:
-        raise GcsUnavailableError(f"runtime_env: {what} could not be uploaded: no GCS answers")
+        raise GcsUnavailableError(f"runtime_env: {what} could not be uploaded: the GCS does not answer")
     if result.code:
         raise RuntimeEnvSetupError(f"runtime_env: {what} could not be uploaded: {result.message or result.code}")

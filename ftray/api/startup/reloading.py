@@ -77,7 +77,7 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
             f"{names} changed, but workers keep the files that runtime_env has uploaded. To upload them again, call "
             "ftray.shutdown() and ftray.init()."
         )
-    return f"{names} changed: new tasks and actors use the new code. Running ones keep the old."
+    return f"{names} changed: new tasks and actors use the new code. Those that are already running keep the old code."
 
 
 def _is_remote(value: Any) -> bool:

@@ -125,7 +125,9 @@ class LocalProvider:
         folder = os.path.join(self._folder, machine.launch_id)
         try:
             if not _end(folder, signal.SIGTERM, STOP_TIMEOUT_S) and not _end(folder, signal.SIGKILL, KILL_TIMEOUT_S):
-                raise ProviderError(f"{machine.name} does not end; it may run in another container (see {folder})")
+                raise ProviderError(
+                    f"{machine.name} does not exit; it may be running in another container (see {folder})"
+                )
         except OSError as error:
             raise ProviderError(f"cannot end {machine.name}: {error.strerror}") from None
         with contextlib.suppress(OSError):

@@ -97,7 +97,7 @@ class SlurmProvider:
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
         if not self._lock.acquire(timeout=self._options.command_timeout_s):
-            raise ProviderError("Slurm is slow: earlier commands still run", Failure.RATE_LIMIT)
+            raise ProviderError("Slurm is slow: earlier commands are still running", Failure.RATE_LIMIT)
         try:
             yield
         finally:

@@ -197,7 +197,7 @@ def _outside(operation: Operation, low: int | float, high: int | float) -> list[
     if low <= total <= high:
         return []
     lack = f"lost {low - total}" if total < low else f"counted {total - high} too much"
-    return [f"{operation}: the total lies between {low} and {high} then, so the counter has {lack}"]
+    return [f"{operation}: the total must be between {low} and {high} at that time, so the counter has {lack}"]
 
 
 def _final(final: int | float, low: int | float, high: int | float) -> str:

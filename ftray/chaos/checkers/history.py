@@ -316,8 +316,8 @@ class Recorder:
         if process in self._busy:
             before = self._open[self._busy[process]]
             raise OverlappingOperationsError(
-                f"process {process!r} invokes {operation.call} while its {before.call} is open: "
-                "lose() that one if the client has given up, or give each thread a process name of its own"
+                f"process {process!r} invokes {operation.call} while its {before.call} is open: call lose() for the "
+                "open one if the client has abandoned it, or give each thread a process name of its own"
             )
         self._last_ms = operation.invoked_ms
         self._next += 1
@@ -358,7 +358,9 @@ class Recorder:
     def _taken(self, ticket: int) -> Operation:
         operation = self._open.pop(ticket, None)
         if operation is None:
-            raise RecorderError(f"no operation with ticket {ticket!r} is open: each one ends once")
+            raise RecorderError(
+                f"no operation with ticket {ticket!r} is open: each operation can be completed only once"
+            )
         del self._busy[operation.process]
         return operation
 

@@ -247,7 +247,7 @@ class NamedActors(Model):
     def check(self, operation: Operation) -> None:
         super().check(operation)
         if operation.action != "get" and operation.arguments[1] is None:
-            raise UnknownActionError(f"{operation}: the actor can't be None, which stands for there being none")
+            raise UnknownActionError(f"{operation}: the actor can't be None, which means that no actor has the name")
 
 
 class ExactlyOnceCounter(Model):
@@ -334,7 +334,9 @@ class FifoQueue(Model):
     def check(self, operation: Operation) -> None:
         super().check(operation)
         if operation.action == "put" and operation.arguments[0] is None:
-            raise UnknownActionError(f"{operation}: None can't be put, it stands for an empty queue")
+            raise UnknownActionError(
+                f"{operation}: None can't be put into the queue, because it means that the queue is empty"
+            )
 
 
 class SetOfValues(Model):

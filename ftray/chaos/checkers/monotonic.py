@@ -134,7 +134,9 @@ def check_stream(
         else:
             check.snapshot(each)
     if until is not None:
-        check.lost_before(check.after(until), f"it ended at revision {check.seen}, and should have gone on to {until}")
+        check.lost_before(
+            check.after(until), f"it ended at revision {check.seen}, and should have continued to {until}"
+        )
     return StreamReport(name, check.changes, check.resumptions, check.snapshots, tuple(check.problems))
 
 
@@ -173,7 +175,10 @@ class _Check:
             self.problems.append(f"the watcher received {each}, which is not in the log")
         elif place < self.next:
             # Skipped by a snapshot or already received: either way it is in the past.
-            self.problems.append(f"the watcher received {each} when it was at revision {self.seen}: twice, or too late")
+            self.problems.append(
+                f"the watcher received {each} when it was at revision {self.seen}: the event is a duplicate, or out "
+                "of order"
+            )
         else:
             if self.log[place].value != each.value:
                 self.problems.append(f"the watcher received {each}, but the log has {self.log[place]}")

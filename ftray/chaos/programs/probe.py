@@ -206,7 +206,7 @@ class Probe:
         ]
         if wrong:
             raise SystemExit("\n".join(wrong))
-        print(f"all {len(self.outcomes)} reads are right")
+        print(f"all {len(self.outcomes)} reads are correct")
 
     # --- running ------------------------------------------------------------------------------------------------------
 

@@ -125,7 +125,7 @@ def gaps(sites: Sequence[Site], injected: Sequence[Aim]) -> list[str]:
     found = []
     if spared := sorted({site.name for site in sites if site.spared}):
         found.append(
-            f"the death of {listed(spared, NAMES_MAX)}, which has no retry to spend (max_retries), and of nodes and "
+            f"the death of {listed(spared, NAMES_MAX)}, which has no retries left (max_retries), and of nodes and "
             "heads: such a death fails the call"
         )
     hit = {aim.site.name for aim in injected if aim.target != "leader" and aim.moment != "after"}

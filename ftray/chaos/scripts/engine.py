@@ -335,7 +335,7 @@ class ScriptEngine(Engine):
         self.run.diagnosis = self._judge.diagnosis()
         if check.verdict != "failed" and self._spontaneous is not None:
             check = self._spontaneous
-            self.run.diagnosis = Diagnosis(RESULTS, check.text, "none struck that run")
+            self.run.diagnosis = Diagnosis(RESULTS, check.text, "no fault struck that run")
         yield check
         yield from self._judge.read_only()
 

@@ -252,7 +252,7 @@ def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, fact
 def _of_effects(finding: Finding, hit: Hit, name: str, effects: _Effects) -> str:
     if finding.kind == "hang":
         return _held(name, effects)
-    takes = "pass what it takes (from a queue) as an argument"
+    takes = "pass its input as an argument, instead of taking it from a queue"
     if hit.halfway and finding.growth <= 0:
         advice = ["write to a temporary name and rename"] if effects.files else []
         if effects.calls:

@@ -214,7 +214,10 @@ class Judge:
             return
         changes = ((trial, log.compare_log(trial.observation.log)[1]) for trial in disturbed)
         if (found := next((each for each in changes if each[1]), None)) is not None:
-            yield f"what {LOG} gains or tells of retries after a fault: in {found[0].label or 'a run'} it {found[1]}"
+            yield (
+                f"lines that {LOG} gains after a fault, or that mention retries: in {found[0].label or 'a run'} it "
+                f"{found[1]}"
+            )
         if parts := log.unchecked:
             yield f"in {LOG}, {parts[0]}"
 

@@ -168,7 +168,7 @@ def _seeds(seed: int | None, seeds: int | Iterable[int] | None) -> Sequence[int]
     chosen = range(seeds) if isinstance(seeds, int) else seeds if isinstance(seeds, range) else list(seeds)
     ends = [chosen[0], chosen[-1]] if isinstance(chosen, range) and chosen else chosen
     if not chosen or not all(isinstance(each, int) and each >= 0 for each in ends):
-        raise ValueError(f"seeds are integers from 0, and there must be one at least, not {seeds!r}")
+        raise ValueError(f"seeds must be one or more non-negative integers, not {seeds!r}")
     return chosen
 
 

@@ -44,7 +44,7 @@ def kinds_of(names: str | Iterable[str] | None) -> tuple[Kind, ...]:
     if names is None:
         return DEFAULT_KINDS
     if not isinstance(names, Iterable):
-        raise TypeError(f"faults are names, such as 'kill_worker,kill_node', 'all' or 'none', not {names!r}")
+        raise TypeError(f"faults must be names, such as 'kill_worker,kill_node', 'all' or 'none', not {names!r}")
     chosen: set[str] = set()
     for given in names.split(",") if isinstance(names, str) else names:
         name = "_".join(str(given).lower().replace("-", " ").split())

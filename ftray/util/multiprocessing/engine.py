@@ -475,7 +475,7 @@ class Engine:
 
     def abandon(self) -> None:
         """Terminates a pool that is no longer referenced. Safe in a finalizer."""
-        self.inbox.put(lambda: self.terminate(RuntimeError("the pool was dropped")))
+        self.inbox.put(lambda: self.terminate(RuntimeError("the pool was garbage-collected")))
 
     def stop_if_over(self) -> None:
         """Stops the pool's thread once it has no work left."""

@@ -86,7 +86,9 @@ class Pool:
         if ray_remote_args is not None and not isinstance(ray_remote_args, dict):
             raise TypeError(f"ray_remote_args must be a dict of options, not {type(ray_remote_args).__name__}")
         if ray_address and ftray_address and ray_address != ftray_address:
-            raise ValueError("ray_address and ftray_address are two names for one thing: give one of them")
+            raise ValueError(
+                "ray_address and ftray_address are aliases, but have different values: give only one of them"
+            )
         if context is not None:
             log.info("a pool's `context` argument has no effect: the cluster starts its workers")
         _begin_session(ftray_address or ray_address, processes)

@@ -142,7 +142,7 @@ def test_the_key_value_store_keeps_namespaces_apart(local: bool) -> None:
     assert kv._internal_kv_list("") == [b"ab"]
     assert kv._internal_kv_del("", del_by_prefix=True) == 1
     assert kv._internal_kv_list("", namespace="a") == [b"b"]
-    with pytest.raises(ValueError, match="may have 16,384 bytes"):
+    with pytest.raises(ValueError, match="may have at most 16,384 bytes"):
         kv._internal_kv_put("k" * 20_000, "")
     with pytest.raises(TypeError, match="string or bytes"):
         kv._internal_kv_put("k", 1)  # type: ignore[arg-type]

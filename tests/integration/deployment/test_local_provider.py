@@ -117,7 +117,7 @@ def test_a_process_with_a_reused_pid_is_not_signalled(
         path.write_text(json.dumps(json.loads(recorded) | earlier))
         for name in ("STOP_TIMEOUT_S", "KILL_TIMEOUT_S"):
             patch.setattr(f"ftray.autoscaler.providers.local.{name}", 0.05)
-        with pytest.raises(ProviderError, match="does not end"):
+        with pytest.raises(ProviderError, match="does not exit"):
             provider.terminate(machine)
         path.write_text(recorded)
     assert stranger.returncode == 0

@@ -210,6 +210,6 @@ def test_a_dead_node_s_logs_are_read_from_the_head_s_copy(cluster, logs, caplog)
         result = run(*arguments)
         assert (result.exit_code, result.stdout) == (0, "last words\n") and "may be missing" in result.stderr
     assert json.loads(run("--worker", str(pid), "--json").stdout)["logs"][0]["copied_s"]
-    assert "dead; the heads' copies" in run("--node", node.node_id[:8]).stdout
+    assert "dead; the heads have copies" in run("--node", node.node_id[:8]).stdout
     with pytest.raises(LogNotFoundError, match=r"has a copy of its other\.log: look in its session folder"):
         logs.read(LogFile(node.node_id, "other.log"))

@@ -195,7 +195,7 @@ def test_a_package_that_cannot_be_made_fails_the_call(tmp_path: Path, kind: str)
         words = r"more than 104,857,600 bytes.*big\.bin"
     elif kind == "no zip":
         fields["working_dir"] = str(write(tmp_path / "x.zip", "text"))
-        words = "is no zip file"
+        words = "is not a zip file"
     else:
         fields = {"py_modules": [str(tmp_path / "nowhere")]}
         words = "py_modules: .*nowhere' can't be used"

@@ -58,7 +58,7 @@ def test_a_node_of_another_container_is_left_alone_and_swept_when_it_is_dead(roo
     theirs: dict[str, Any] = other.ftray(*START)
     whole = files(theirs["session_dir"])
     assert "another container" in here("status", code=3)
-    assert "from inside" in here("stop", code=3)
+    assert "run `ftray stop` there" in here("stop", code=3)
     mine = here(*START)
     assert "is ready" in mine
     assert files(theirs["session_dir"]) == whole

@@ -91,9 +91,9 @@ def test_what_is_wrong_is_refused(cluster: Cluster) -> None:
         prefetch("ref")  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="nodes must be a list of node ids"):
         prefetch(ref, nodes=cluster.nodes[0].node_id)
-    with pytest.raises(TypeError, match="the id of a node is a string"):
+    with pytest.raises(TypeError, match="a node id must be a string"):
         prefetch(ref, nodes=[cluster.nodes[0]])  # type: ignore[list-item]
-    with pytest.raises(ValueError, match="no node that lives has the id 'abc'"):
+    with pytest.raises(ValueError, match="no live node has the id 'abc'"):
         prefetch(ref, nodes=["abc"])
 
 

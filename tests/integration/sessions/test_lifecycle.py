@@ -183,7 +183,7 @@ def test_the_first_call_begins_a_session_by_itself() -> None:
         ftray.shutdown()
     with pytest.raises(ValueError, match="no live actor is named 'nobody'"):
         ftray.get_actor("nobody")
-    with pytest.raises(exceptions.AlreadyInitializedError, match=r"the first call of ftray has started it"):
+    with pytest.raises(exceptions.AlreadyInitializedError, match=r"an earlier call of ftray started one"):
         ftray.init(num_cpus=1)
 
 
@@ -262,7 +262,7 @@ def test_a_program_that_ends_begins_no_session_but_its_last_threads_may() -> Non
         ({"resources": {"CPU": 1}}, ValueError, "num_cpus"),
         ({"resources": {"widget": -1}}, ValueError, "widget"),
         ({"object_store_memory": 10}, ValueError, "object_store_memory must be at least 1 MiB"),
-        ({"object_store_memory": "1GB"}, TypeError, "object_store_memory is a number of bytes"),
+        ({"object_store_memory": "1GB"}, TypeError, "object_store_memory must be a number of bytes"),
         ({"labels": {"zone": 1}}, TypeError, "labels"),
         ({"object_store_memory": float("nan")}, ValueError, "object_store_memory must be at least 1 MiB"),
         ({"labels": "zone"}, TypeError, "labels"),
@@ -276,7 +276,7 @@ def test_a_program_that_ends_begins_no_session_but_its_last_threads_may() -> Non
         ({"log_to_driver": "no"}, TypeError, "log_to_driver must be True or False"),
         ({"ignore_reinit_error": "no"}, TypeError, "ignore_reinit_error must be True or False"),
         ({"local_mode": "yes"}, TypeError, "local_mode must be True or False"),
-        ({"local_mode": True, "address": "auto"}, ValueError, "local_mode=True runs all in this process"),
+        ({"local_mode": True, "address": "auto"}, ValueError, "local_mode=True runs everything in this process"),
         ({"logging_level": "loud"}, ValueError, "loud"),
         ({"logging_level": 1.5}, TypeError, "logging_level"),
         ({"runtime_env": "env"}, TypeError, "runtime_env must be a dict"),

@@ -342,7 +342,7 @@ GROUP = PlacementGroup(b"g" * 16, [{"CPU": 1.0}, {"GPU": 1.0}])
         ({"scheduling_strategy": 7}, "scheduling_strategy of the remote"),
         ({"placement_group": "mine"}, "must be a PlacementGroup or None, not 'mine'"),
         ({"placement_group_bundle_index": 0}, "needs a placement_group"),
-        ({"placement_group": GROUP, "placement_group_bundle_index": 2}, "has 2 bundles, and none 2"),
+        ({"placement_group": GROUP, "placement_group_bundle_index": 2}, "2 is out of range: .* has 2 bundles"),
         ({"placement_group": GROUP, "placement_group_bundle_index": False}, "must be an index"),
         ({"placement_group": GROUP, "num_cpus": 2}, "which no bundle of its placement group has"),
         ({"placement_group": GROUP, "placement_group_bundle_index": 1, "num_cpus": 1}, "bundle 1 of its"),
@@ -369,7 +369,7 @@ def test_wrong_places(options: dict[str, Any], text: str) -> None:
     [
         (lambda: placement_group([]), "at least one bundle"),
         (lambda: placement_group({"CPU": 1}), "must be a list of dicts"),  # type: ignore[arg-type]
-        (lambda: placement_group([{"CPU": 1}, {"CPU": 0}]), "bundle 1 asks for nothing"),
+        (lambda: placement_group([{"CPU": 1}, {"CPU": 0}]), "bundle 1 requests no resources"),
         (lambda: placement_group([{"CPU": -1}]), "bundle 0"),
         (lambda: placement_group([{"CPU": 1}], strategy="NEAR"), "strategy must be one of PACK"),
         (lambda: placement_group([{"CPU": 1}], lifetime="long"), "lifetime must be"),

@@ -266,7 +266,7 @@ def test_a_task_asks_whether_it_is_cancelled(tmp_path: Path) -> None:
     ftray.cancel(ref)
     check_cancelled(ref, "ask")
     assert Path(tmp_path, "seen").read_text() == "False True True"
-    with pytest.raises(RuntimeError, match="a program is not cancelled"):
+    with pytest.raises(RuntimeError, match="a driver cannot be cancelled"):
         ftray.get_runtime_context().is_canceled()
 
 

@@ -564,7 +564,7 @@ def test_init_inside_a_task_joins_the_session_that_runs_it() -> None:
 
     node_id, error = ftray.get(again.remote(), timeout=20)
     assert node_id == ftray.get_runtime_context().get_node_id()
-    assert "belongs to the session" in error
+    assert "connected to the session" in error
 
 
 def test_a_coroutine_function_is_no_task() -> None:

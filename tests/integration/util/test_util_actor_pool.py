@@ -116,7 +116,7 @@ def test_timeouts(tmp_path: Path) -> None:
     pool.submit(work, "b")
     with pytest.raises(TimeoutError):
         pool.get_next(timeout=0)
-    with pytest.raises(exceptions.GetTimeoutError, match="given up"):
+    with pytest.raises(exceptions.GetTimeoutError, match="abandoned"):
         pool.get_next(timeout=0.01, ignore_if_timedout=True)
     assert pool.has_next()
     with pytest.raises(TimeoutError):

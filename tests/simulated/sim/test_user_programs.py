@@ -86,7 +86,7 @@ def test_bad_arguments_are_refused_before_any_run() -> None:
         ftray.sim.run(bool, faults="kill_wroker")
     with pytest.raises(ValueError, match="not both"):
         ftray.sim.run(bool, seed=1, seeds=2)
-    with pytest.raises(ValueError, match="one at least"):
+    with pytest.raises(ValueError, match="one or more"):
         ftray.sim.run(bool, seeds=[])
     with pytest.raises(TypeError, match="plain function"):
         ftray.sim.run(ftray.remote(lambda: 0))
@@ -235,7 +235,7 @@ def test_a_busy_loop_is_stopped_and_shown() -> None:
             while True: pass
         ftray.get(spin.remote())
     """)
-    with pytest.raises(ftray.sim.SimulationFailure, match=r"(?s)`spin` computes without end.*while True"):
+    with pytest.raises(ftray.sim.SimulationFailure, match=r"(?s)`spin` appears to compute forever.*while True"):
         ftray.sim.run(path, cpu_seconds=2)
 
 

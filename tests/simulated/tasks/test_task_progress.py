@@ -121,7 +121,7 @@ def test_a_task_goes_on_without_room_and_its_retry_gets_the_keys_of_one_moment(c
 
     result, warnings = run(task)
     assert result == ((5, 1) if shrinks else (MIB, 0))
-    assert "not safe" in warnings[0]
+    assert "could not be saved safely" in warnings[0]
 
 
 @simulated(**SMALL_HEAD)
@@ -161,4 +161,4 @@ def test_a_disk_that_fills_during_a_save_leaves_the_last_value(cluster):
 
     Segment.add = add_until_full  # The simulation has a process of its own.
     result, (warning,) = run(task)
-    assert result == "first" and "not safe" in warning
+    assert result == "first" and "could not be saved safely" in warning

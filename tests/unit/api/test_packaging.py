@@ -118,7 +118,7 @@ def test_what_is_no_file_is_left_out(tmp_path: Path) -> None:
 def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
     folder = put(tmp_path / "folder", "a.py")
     (folder / "memory").symlink_to("/proc/self/mem")  # a file that nobody can read from its beginning
-    with pytest.raises(RuntimeEnvSetupError, match=r"can't all be read: memory \(.+\)\. Make it readable"):
+    with pytest.raises(RuntimeEnvSetupError, match=r"can't be read: memory \(.+\)\. Make it readable"):
         pack(folder)
     assert names(pack(folder, "memory")) == ["a.py"]
     (folder / "memory").unlink()
@@ -320,7 +320,7 @@ def test_paths_that_cannot_be_used_are_named(tmp_path: Path, monkeypatch: pytest
         (RuntimeEnv(py_modules=["file.txt"]), "end with .py or .zip or .whl"),
         (RuntimeEnv(py_modules=[sys]), "module sys has no folder or file"),
         (RuntimeEnv(py_modules=[types.ModuleType("made_up")]), "made_up has no folder"),
-        (RuntimeEnv(py_modules=[sys.modules["__main__"]]), "the program itself is no module"),
+        (RuntimeEnv(py_modules=[sys.modules["__main__"]]), "the main program cannot be uploaded"),
     ]
     for env, words in cases:
         with pytest.raises(ValueError, match=words):

@@ -34,7 +34,7 @@ def test_nothing_can_hit_a_task_without_a_retry_to_spend() -> None:
     assert {(aim.target, aim.site) for aim in plan} == {("worker", FETCH)}
     assert all(1 <= aim.call <= 10 and aim.moment != "after" for aim in plan)
     assert list(aims([once], Random(1))) == []
-    assert "flaky, pay, which has no retry" in gaps([once, FETCH, spent], plan)[0]
+    assert "flaky, pay, which has no retries left" in gaps([once, FETCH, spent], plan)[0]
 
 
 def test_without_machines_only_workers_and_actors_are_hit() -> None:

@@ -79,7 +79,9 @@ def test_the_three_ends_of_an_operation() -> None:
 def test_a_recorder_refuses_what_cannot_be() -> None:
     recorder = Recorder()
     ticket = recorder.invoke("a", 1, "read")
-    with pytest.raises(OverlappingOperationsError, match=r"invokes write\(1\) while its read\(\) is open: lose\(\)"):
+    with pytest.raises(
+        OverlappingOperationsError, match=r"invokes write\(1\) while its read\(\) is open: call lose\(\)"
+    ):
         recorder.invoke("a", 2, "write", 1)
     with pytest.raises(UnsupportedValueError, match=r"cannot hold bytes \(b'x'\): record value.hex\(\)"):
         recorder.complete(ticket, 2, b"x")
@@ -358,11 +360,15 @@ def test_a_counter_that_adds_up() -> None:
             None,
             "the same total as after p0: increment('a', 1, 1) → 1 [0 to 9 ms], so one of them is lost",
         ),
-        ([op("r", 0, 1, "read", result=1)], None, "the total lies between 0 and 0 then, so the counter has counted"),
+        (
+            [op("r", 0, 1, "read", result=1)],
+            None,
+            "the total must be between 0 and 0 at that time, so the counter has counted",
+        ),
         (
             [increment(0, 1, 1, total=1), op("r", 2, 3, "read", result=0)],
             None,
-            "the total lies between 1 and 1 then, so the counter has lost 1",
+            "the total must be between 1 and 1 at that time, so the counter has lost 1",
         ),
         (
             [increment(0, None, 1), op("r", 2, 3, "read", result=1), op("r", 4, 5, "read", result=0)],
@@ -410,7 +416,11 @@ def test_streams_that_are_right() -> None:
     ("stream", "says"),
     [
         ([LOG[0], LOG[2]], "the watcher missed revision 2 ('y' = 1); then came revision 3 ('x' = 2)"),
-        ([LOG[0], LOG[0]], "the watcher received revision 1 ('x' = 1) when it was at revision 1: twice, or too late"),
+        (
+            [LOG[0], LOG[0]],
+            "the watcher received revision 1 ('x' = 1) when it was at revision 1: the event is a duplicate, or out "
+            "of order",
+        ),
         ([LOG[0], LOG[1], LOG[3]], "the watcher missed revision 3 ('x' = 2); then came revision 3 ('y' deleted)"),
         ([Change(1, "x", 7)], "the watcher received revision 1 ('x' = 7), but the log has revision 1 ('x' = 1)"),
         ([Change(9, "x", 7)], "the watcher received revision 9 ('x' = 7), which is not in the log"),
@@ -428,7 +438,7 @@ def test_streams_that_are_wrong(stream: list[Told], says: str) -> None:
 
 
 def test_the_end_of_a_stream_and_what_it_does_not_watch() -> None:
-    assert "it ended at revision 3, and should have gone on to 5" in str(check_stream(LOG, LOG[:4], until=5))
+    assert "it ended at revision 3, and should have continued to 5" in str(check_stream(LOG, LOG[:4], until=5))
     assert "('y' = 1), which it does not watch" in str(check_stream(LOG, LOG[:2], keys={"x"}))
 
 

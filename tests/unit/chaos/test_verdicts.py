@@ -200,9 +200,9 @@ def test_a_difference_that_did_not_recur_is_a_note() -> None:
         (f"{BAR}10:00:01 total 10\n{BAR}{BAR}", f"{BAR}{BAR}10:00:02 total 4\n{BAR}", "Checks failed"),
         (f"{BAR}\r   \rtotal 10\n{BAR}", f"{BAR}\r   \rtotal 4\n{BAR}", "Checks failed"),
         (f"{BAR}total 10\n{BAR}\x1b[A\n{BAR}", "\r1it [00:03,  3.1s/it, loss=2] total 10", "All checks held"),
-        ("total 10", "call 3 failed\ntotal 10", "No check failed. Not checked: what the log (stderr) gains"),
-        ("total 10\n0 retries", "total 10\n2 retries", "No check failed. Not checked: what the log (stderr) gains"),
-        ("total 10", "total 10 (1 retried)", "No check failed. Not checked: what the log (stderr) gains"),
+        ("total 10", "call 3 failed\ntotal 10", "No check failed. Not checked: lines that the log (stderr)"),
+        ("total 10\n0 retries", "total 10\n2 retries", "No check failed. Not checked: lines that the log (stderr)"),
+        ("total 10", "total 10 (1 retried)", "No check failed. Not checked: lines that the log (stderr)"),
         ("total 10\n(f pid=1) 5", "total 10\n(f pid=2) 6", "No check failed. Not checked: what tasks and actors print"),
     ],
 )

@@ -119,7 +119,7 @@ def test_a_cluster_without_a_local_node_needs_the_token_and_is_never_replaced_by
 
 def test_down_does_not_deny_a_cluster_that_it_has_not_reached(root):
     done = CliRunner().invoke(main, ["down"], env={"FTRAY_ADDRESS": "127.0.0.1:3"})
-    assert done.stdout == "Nothing was removed.\n" and "is not reached" in done.stderr
+    assert done.stdout == "Nothing was removed.\n" and "cannot be reached" in done.stderr
 
 
 @pytest.fixture

@@ -203,7 +203,7 @@ def test_infeasible_demand_is_reported_once_until_the_total_changes_or_it_is_wit
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 2, {"CPU": 2})
     assert not scheduler.waiting
-    report = Infeasible(b"a", 1, "2 CPU requested, the node has 1 in all", {"CPU": 2.0})
+    report = Infeasible(b"a", 1, "2 CPU requested, the node has 1 in total", {"CPU": 2.0})
     assert scheduler.infeasible() == [report]
     scheduler.set_demand(b"a", 1, 3)
     assert scheduler.infeasible() == []

@@ -127,11 +127,11 @@ def test_force_allocate_goes_below_zero_and_comes_back() -> None:
 def test_missing_names_the_resource_and_the_amount() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 1, "memory": 4 << 30}))
     assert node.missing(ResourceSet.of({"CPU": 1})) == ""
-    assert node.missing(ResourceSet.of({"CPU": 2})) == "2 CPU requested, the node has 1 in all"
+    assert node.missing(ResourceSet.of({"CPU": 2})) == "2 CPU requested, the node has 1 in total"
     assert node.missing(ResourceSet.of({"CPU": 2, "GPU": 0.5})) == (
-        "2 CPU requested, the node has 1 in all; 0.5 GPU requested, the node has none"
+        "2 CPU requested, the node has 1 in total; 0.5 GPU requested, the node has none"
     )
-    assert node.missing(ResourceSet.of({"memory": 8 << 30})) == "8 GiB memory requested, the node has 4 GiB in all"
+    assert node.missing(ResourceSet.of({"memory": 8 << 30})) == "8 GiB memory requested, the node has 4 GiB in total"
     node.allocate(ResourceSet.of({"CPU": 0.75}))
     assert node.missing(ResourceSet.of({"CPU": 1})) == "1 CPU requested, 0.25 of 1 free"
     assert not node.feasible(ResourceSet.of({"GPU": 1}))

@@ -36,7 +36,7 @@ def consume_next_ref_n(generator: ObjectRefGenerator[Any], num_refs: int) -> Non
 
 def _check_count(num_refs: int) -> None:
     if num_refs != 1:
-        raise NotImplementedError(f"ftray looks one item of a generator ahead, not {num_refs}")
+        raise NotImplementedError(f"ftray can peek at only one item of a generator, not {num_refs}")
 
 
 async def ready(ref: ObjectRef[Any]) -> ObjectRef[Any]:

@@ -219,7 +219,7 @@ class Run:
                 collected_ms = sim.now_ms
                 gc.collect()
             if sim.steps > steps_max:
-                self._report_hang("it went on for far longer than without faults")
+                self._report_hang("it ran far longer than without faults")
             elif quiet_ms > QUIET_MS and not self._injector.active and sim.now_ms > self._triggers.recovered_ms:
                 self._skip(min(quiet_ms, sim.now_ms - self._triggers.last_ms))
             if self._over:
@@ -292,7 +292,7 @@ class Run:
         self._outcome.out_of_time = True
         if computes and (stack := waiting.stack_lines(waiting.frames_from(frame))):
             names = [f"`{each.name}`" for each in self._calls.running_in(running.thread.process)] or ["the driver"]
-            self._hang[:1] = [f"{names[0]} computes without end ({why})", f"{names[0]}:", *stack]
+            self._hang[:1] = [f"{names[0]} appears to compute forever ({why})", f"{names[0]}:", *stack]
         self._stop()
 
     def _on_alarm(self, signum: int, frame: FrameType | None) -> None:
@@ -302,7 +302,9 @@ class Run:
         self._blocked = self._blocked + 1 if self._cpu_s - before_s < 0.002 else 0
         if self._blocked >= 3 and not self._clocks.stopped:
             stack = "".join(traceback.format_stack(frame, limit=4)).rstrip()
-            self._refuse(f"this call cannot be simulated, because it waits for something real:\n{stack}")
+            self._refuse(
+                f"this call cannot be simulated, because it blocks on something outside the simulation:\n{stack}"
+            )
 
     def _on_pause(self, paused: bool) -> None:
         self._clocks.stopped = paused
