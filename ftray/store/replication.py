@@ -79,6 +79,8 @@ class Report(Struct, frozen=True):
     missing: str
     is_safe: bool = False
     """Whether one of the copies is on a stable node."""
+    timed_out: bool = False
+    """The wait has ended by its deadline, while other nodes might still take a copy."""
 
 
 Effect: TypeAlias = Take | Clear | Search | Report
@@ -326,7 +328,10 @@ class Replication:
             copies.reported = nodes
             missing = self._explain(copies, hopeful) if short else ""
             is_safe = any(x in self._domains.stable for x in nodes)
-            self._effects.append(Report(copies.owner, object_id, copies.request, nodes, settled, missing, is_safe))
+            timed_out = waited and settled and hopeful
+            self._effects.append(
+                Report(copies.owner, object_id, copies.request, nodes, settled, missing, is_safe, timed_out)
+            )
 
     def _lacking(self, copies: CopySet, expected: Iterable[bytes] = ()) -> int:
         return copies.count - sum(x in self._counted for x in {*copies.nodes, *expected})

@@ -14,6 +14,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `SaveProgress.size_bytes` | 0 | the keeper estimates the size from the first part |
 | `PauseOutput` | no `store_used` in its replies | its actors and generators are not paused |
 | `ObjectCreated.used_share` | | only drivers attach to a node of another release, and they do not read it |
+| `CopiesKept.timed_out` | false | its drivers do not warn of an object whose second copy is late |
 | `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |

@@ -279,6 +279,8 @@ class CopiesKept(Message, tag=211):
     """Why there are too few, if there are."""
     is_safe: bool = False
     """One of them is on a stable node."""
+    timed_out: bool = False
+    """The wait has ended by its deadline, while other nodes might still take a copy."""
 
 
 class CountNodes(Message, tag=212):

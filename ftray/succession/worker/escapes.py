@@ -47,7 +47,8 @@ RECORD_BYTES_MAX = 256 << 20
 """While a process's records exceed this, further objects share its fate."""
 CLOSED_CHECK_S = 0.5
 EXIT_WAIT_S = 2.0
-"""A node replaces a silent record replica sooner. One that is silent itself must not keep a process from exiting."""
+"""How long an exit waits for its last records to be held. After that time, the successor keeps the arguments of the
+tasks in these records until it ends. That costs memory, and changes no result."""
 
 
 class Escapes:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any, NamedTuple
 
 from ftray import system
@@ -24,7 +25,7 @@ from ftray.wire.wakeup import Wakeup
 from ftray.worker.execution.claims import Claims
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
+from ftray.worker.runtime.flushing import flush_links
 from ftray.worker.runtime.state import Runtime
 
 TERMINATE = "__ftray_terminate__"
@@ -77,7 +78,7 @@ class TaskReceiver:
         """Channels with a `Termination`. Their later calls are dropped, except reruns, which earlier ones may need."""
         self._scoreboard = scoreboard
         self.claims: Claims | None = None
-        """Those of the latest lease that can be fenced, until this worker finds it fenced."""
+        """The claims of the latest lease that can be fenced, until this worker finds it fenced."""
         self._fenced: dict[Link, LeaseFenced | None] = {}
         """Channels whose lease may start no more tasks. Each has the notice that its next push causes."""
         self._push_type: type[PushTask | PushActorTask] = PushTask
@@ -176,7 +177,7 @@ class TaskReceiver:
             self.report_disconnected()
 
     def callers(self) -> list[PeerHello]:
-        """Those whose channels are open, or have closed without `Liveness` knowing."""
+        """The callers whose channels are open, or have closed without `Liveness` knowing."""
         with self.reactor.lock:
             return [*self.disconnected, *(link.peer for link in self.reactor.links.values() if link.peer is not None)]
 
@@ -305,9 +306,9 @@ class TaskReceiver:
         return backlog
 
     def flush_before_exit(self) -> None:
-        """Writes the queued replies, for as long as the callers keep reading."""
+        """Writes all queued replies. The wait for a caller ends when that caller or its node dies."""
         reactor = self.reactor
-        flush_links(reactor, reactor.links.values, lambda: reactor.poll(0.05), CALLER_STALL_MS)
+        flush_links(reactor, reactor.links.values, lambda: reactor.poll(0.05), inf)
 
     def schedule_flush(self) -> None:
         """Starts flushing in the background, for replies that a running task would delay."""

@@ -26,10 +26,8 @@ from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
-DEFERRED_WAIT_MS = 10_000.0
-"""How long an exiting worker waits for the registrations that hold back a reply, which is lost otherwise."""
 HANDOFF_WAIT_MS = 1_000.0
-"""The same for the acknowledgement of returned references. Without it a successor takes them over."""
+"""How long an exit waits for the acknowledgement of returned references. Without it a successor takes them over."""
 SETTLE_POLL_MS = 100.0
 MAX_CALLS = "its function has run max_calls times"
 
@@ -113,7 +111,8 @@ class ReplySender:
                     link.send(reply, payload)
 
     def _queue(self, link: Link, reply: Message, payload: bytes) -> None:
-        """Under the channels' lock. With no further task queued, the reply is written at once and needs no copy."""
+        """Queues a reply, under the channels' lock. With no further task queued, the reply is written at once and needs
+        no copy."""
         claims = self._receiver.claims
         if claims is not None and link is claims.link and self._receiver.pending:
             claims.send(reply, payload)
@@ -180,10 +179,13 @@ class ReplySender:
             then()
 
     def wait_for_deferred(self, handoff_wait_ms: float = HANDOFF_WAIT_MS) -> None:
-        """Before exit, waits a bounded time for deferred replies and the acknowledgement of returned references."""
+        """Before an exit, waits for the deferred replies, and briefly for the acknowledgement of returned references.
+
+        A deferred reply waits for other processes, which either answer or are found dead.
+        """
         reactor = self._runtime.reactor
         started_ms = reactor.now_ms()
         while self.deferred or self._runtime.table.handoffs:
-            if reactor.now_ms() - started_ms >= (DEFERRED_WAIT_MS if self.deferred else handoff_wait_ms):
+            if not self.deferred and reactor.now_ms() - started_ms >= handoff_wait_ms:
                 break
             block(reactor, Waiter(1), 0.005)

@@ -13,6 +13,7 @@ Rules
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
@@ -25,10 +26,12 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 
+log = logging.getLogger("ftray.worker")
+
 WAIT_MS = 10_000.0
 """How long a `put`, a result or a drain waits for nodes that are unreachable or refuse. Transfers take their time."""
 SPARE_WAIT_MS = 2_000.0
-"""The same for a copy that the user has not asked for."""
+"""How long a reference that leaves its owner waits for such nodes to take a second copy of its value."""
 
 Done = Callable[[], None]
 
@@ -36,7 +39,7 @@ Done = Callable[[], None]
 class Kept:
     """What the owner knows of one object's copies."""
 
-    __slots__ = ("count", "is_safe", "missing", "nodes", "origin", "request", "size", "waiters")
+    __slots__ = ("count", "is_safe", "missing", "nodes", "origin", "request", "size", "timed_out", "waiters")
 
     def __init__(self) -> None:
         self.count = self.size = self.request = 0
@@ -47,6 +50,8 @@ class Kept:
         """One of them is stable."""
         self.missing = ""
         """Why there were too few copies when the last wait for them ended, if there were."""
+        self.timed_out = False
+        """That wait has ended by its deadline."""
         self.waiters: list[Done] = []
 
 
@@ -68,6 +73,7 @@ class ObjectCopies:
         """Called with an object whose copies are on other nodes than before."""
         self.on_safe: Callable[[bytes], None] | None = None
         """Called with an object that has a copy on a stable node."""
+        self._warned_of_spares = False
         self._requests = itertools.count(1)
         raylet.router.register(CopiesKept, self._on_report)
 
@@ -146,10 +152,26 @@ class ObjectCopies:
             if location is None or self._runtime.entries[object_id].owner is not None:
                 continue
             if kept is None or kept.count < 2:
-                self._declare(object_id, 2, location.size, (location.node_id,), holds.add(), SPARE_WAIT_MS)
+                settled = partial(self._on_spare_settled, object_id, holds.add())
+                self._declare(object_id, 2, location.size, (location.node_id,), settled, SPARE_WAIT_MS)
             elif kept.waiters:
                 kept.waiters.append(holds.add())
         holds.release()
+
+    def _on_spare_settled(self, object_id: bytes, done: Done) -> None:
+        """Warns once if the wait has timed out. In a cluster without another node, the wait ends at once."""
+        kept = self.kept.get(object_id)
+        if kept is not None and kept.timed_out and not self._warned_of_spares:
+            self._warned_of_spares = True
+            log.warning(
+                "the object %s cannot be computed again, and has no second copy after %g s: %s. The program goes on, "
+                "and ftray keeps trying. Until then, this object and others like it are lost if their node dies. Use "
+                "ftray.put(value, copies=2) where the program must not go on without a second copy",
+                object_id.hex(),
+                SPARE_WAIT_MS / 1000,
+                kept.missing,
+            )
+        done()
 
     def state_of(self, object_id: bytes) -> tuple[int, tuple[bytes, ...]] | None:
         """The number of copies that an object needs, and their last known nodes: the arguments of `adopt`."""
@@ -205,6 +227,7 @@ class ObjectCopies:
             self.on_changed(message.object_id)
         if message.settled and kept.waiters:
             kept.missing = message.missing
+            kept.timed_out = message.timed_out
             _wake(kept)
         if kept.is_safe and self.on_safe is not None:
             self.on_safe(message.object_id)

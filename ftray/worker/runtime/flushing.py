@@ -19,12 +19,11 @@ if TYPE_CHECKING:
     from ftray.wire.reactor import Link, Reactor
 
 POLL_S = 0.005
-CALLER_STALL_MS = 10_000.0
-"""A caller that reads nothing for this long loses the replies that are still queued."""
 PEER_STALL_MS = 1_000.0
-"""The same for other processes and the GCS, for which the exit itself makes most messages obsolete."""
+"""How long an exit waits for another process or the GCS to read. The exit itself makes most of these messages obsolete,
+and a successor sends the others again. Replies to tasks and calls are not among them: they wait without a limit."""
 DRIVER_STALL_MS = 5_000.0
-"""The same for a driver's raylet. A worker waits for its raylet without limit: it cannot outlive it."""
+"""How long a driver's exit waits for its raylet to read. A worker cannot outlive its raylet, so it has no limit."""
 
 
 def flush_links(

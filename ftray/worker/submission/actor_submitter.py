@@ -71,8 +71,6 @@ INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
-LAST_REPLIES_MS = 2_000.0
-"""How long the news of an actor's exit on another node waits for the end of its channel, which it may overtake."""
 RECHECK_MS = 2_000.0
 """How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
 
@@ -496,8 +494,7 @@ class ActorSubmitter:
             self._runtime.reactor.read_rest(link)
             link = calls.link
             if may_wait and self._may_get_replies(calls, record):
-                self._exits[actor_id] = record
-                self._runtime.reactor.call_later(LAST_REPLIES_MS, partial(self._apply_exit, actor_id))
+                self._exits[actor_id] = record  # The channel ends after its last reply, or with the actor's node.
                 return
         self._enter_state(calls, state, record, link)
         self._settle_lifetime(calls, record)
