@@ -265,7 +265,7 @@ class Execution:
         return self.events.rows(limit)
 
     def spans(self, since_s: float) -> list[tuple[str, float, float, str, str]]:
-        """For the task stream: the waits and fetches after a Unix time, and the unfinished runs."""
+        """The spans for the task stream: the waits and fetches after a Unix time, and the unfinished runs."""
         found = self.events.pauses(since_s)
         running = self.state.running
         now_s = system.wall_time()

@@ -17,7 +17,7 @@ from functools import partial
 from ftray.worker.core import core_or_none
 
 LOGGERS = ("ftray.worker", "ftray.wire", "ftray.gcs", "ftray.durable", "ftray.checkpoints", "ftray.durable.replication")
-"""Those that are used under the runtime's lock."""
+"""The loggers that are used under the runtime's lock."""
 
 
 def install() -> None:

@@ -70,7 +70,7 @@ def _assemble(start: WorkerStart) -> Core:
 
 
 def prepare(start: WorkerStart) -> None:
-    """In the fork server: builds the core for all workers that get the same arguments as this one."""
+    """Builds the core in the fork server, for all workers that get the same arguments as this one."""
     _prepared[_arguments(start)] = _assemble(start)
     libc()  # for the scoreboard
 

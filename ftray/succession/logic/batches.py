@@ -140,7 +140,7 @@ class Batches:
             self._needed_since = self._sent
 
     def mark_unheld(self, object_ids: Iterable[bytes]) -> None:
-        """Their readers and borrowers wait for the batch that was just sent."""
+        """Makes the readers and borrowers of these objects wait for the batch that was just sent."""
         if self._held < self._sent:
             self.unheld.update(dict.fromkeys(object_ids, self._sent))
 

@@ -164,7 +164,8 @@ class NodeSuccession:
         }
 
     def _claim_of(self, key: bytes) -> Claim:
-        """Those that came in its drain are listed too, since some nodes may not know of them yet."""
+        """This node's claim for a dead node. It also lists the owners that came in that node's drain, since some nodes
+        may not know of them yet."""
         moves = {x: number for x, number in self._requests_of_dead.get(key, {}).items() if x in self.owners.by_id}
         moves |= {x: records.takeover_number for x, records in self._orphans_of(key).items()}
         endpoints = {x: self._view.endpoint_for(x) for x in moves}

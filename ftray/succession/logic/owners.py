@@ -94,7 +94,7 @@ class Owner(msgspec.Struct):
     """While a successor is pending, unless this node is fenced."""
     node_id: bytes = b""
     endpoint: str = ""
-    """These two are those of its latest successor."""
+    """Node and endpoint of the latest successor."""
     moves: int = 0
     """As in `SuccessorLocation`."""
     former: tuple[bytes, SuccessorLocation] | None = None
@@ -104,7 +104,7 @@ class Owner(msgspec.Struct):
     """`moves` when it was delegated."""
     delegate_died: bool = False
     moved_here: bool = False
-    """It has come from another node."""
+    """The owner has come from another node."""
     held_by: bytes = b""
     """The draining node from which it has come, while that may still start it again."""
     is_taken: bool = False
@@ -116,7 +116,7 @@ class Need(enum.IntEnum):
 
     NONE = 0
     OPEN = 1
-    """It is about to exit, or has exited and may get a successor."""
+    """The process is about to exit, or has exited and may get a successor."""
     SURE = 2
 
 
@@ -208,21 +208,23 @@ class Owners:
         return owner.start if (owner := self.by_id.get(worker_id)) is not None else None
 
     def endpoint_of(self, worker_id: bytes) -> str:
-        """That of its successor, if one is known. References name the endpoint of the original process."""
+        """The endpoint of an owner's successor, if one is known. References name the endpoint of the original
+        process."""
         return owner.endpoint if (owner := self.by_id.get(worker_id)) is not None else ""
 
     def endpoints(self) -> dict[bytes, str]:
         return {x: owner.endpoint for x, owner in self.by_id.items() if owner.endpoint}
 
     def nodes(self) -> list[bytes]:
-        """Those of the known successors."""
+        """The nodes of the known successors."""
         return [owner.node_id for owner in self.by_id.values() if owner.node_id]
 
     def serving(self) -> list[bytes]:
         return [x for x, owner in self.by_id.items() if owner.phase is SERVING]
 
     def announced(self) -> list[bytes]:
-        """Those that a new link's greeting announces: the serving ones, and those here that are pending again."""
+        """The successors that a new link's greeting announces: the serving ones, and those here that are pending
+        again."""
         return [x for x, owner in self.by_id.items() if owner.node_id == self._view.node_id and not self.owed_to(x)]
 
     def owed_to(self, worker_id: bytes) -> bytes:
@@ -262,7 +264,7 @@ class Owners:
             self._move(worker_id, EXITING, start._replace(borrowers=message.borrowers if optional else None))
 
     def on_process_gone(self, worker_id: bytes, killed: bool) -> bool:
-        """Its link has closed. Returns whether it gets a successor."""
+        """Handles the end of a process's link. Returns whether the process gets a successor."""
         phase = self.phase_of(worker_id)
         if phase is EXITING:
             self._wait(worker_id, self.start_of(worker_id))
@@ -474,7 +476,7 @@ class Owners:
         self._emit(e.Located(worker_id, node_id))
 
     def on_reported_dead(self, worker_id: bytes) -> None:
-        """Its node has no successor for it."""
+        """Handles the report that an owner's node has no successor for it."""
         phase = self.phase_of(worker_id)
         if phase not in (*HERE, GONE):
             self._move(worker_id, GONE)

@@ -13,9 +13,9 @@ class OwnerPhase(enum.Enum):
     ORIGINAL = enum.auto()
     """No successor is known."""
     EXITING = enum.auto()
-    """It has sent its snapshot, and is still connected."""
+    """The owner has sent its snapshot, and is still connected."""
     WAITING = enum.auto()
-    """Its process has ended. The successor waits for that to be reaped, for a node, or to be needed."""
+    """The owner's process has ended. The successor waits for that to be reaped, for a node, or to be needed."""
     STARTING = enum.auto()
     SERVING = enum.auto()
     """The successor runs here."""

@@ -29,7 +29,7 @@ class RebuildPhase(enum.Enum):
     AWAITING_VALUES = enum.auto()
     AWAITING_BORROWERS = enum.auto()
     AWAITING_LENDERS = enum.auto()
-    """Its own registrations are unanswered. A lender may rely on a reply that it is about to release."""
+    """The successor's own registrations are unanswered. A lender may rely on a reply that it is about to release."""
     REBUILT = enum.auto()
 
 

@@ -154,7 +154,7 @@ class Replication:
             self._answer()
 
     def on_process_gone(self, worker_id: bytes) -> None:
-        """Its successor must not get the answers."""
+        """Drops the acknowledgements that a process waits for, since its successor must not get them."""
         self._waiting = deque(each for each in self._waiting if each[1] != worker_id)
 
     def put(self, worker_id: bytes, records: Records) -> None:

@@ -56,7 +56,7 @@ class Call(Struct):
     nodes: dict[bytes, int] = {}
     """The nodes that owe an answer -> the first question whose answer counts."""
     job_nodes: set[bytes] = set()
-    """Those on which processes of its job may be silent."""
+    """The nodes on which processes of the owner's job may be silent."""
     heirs: set[tuple[bytes, bytes]] = set()
     """The nodes that have named heirs in their answers, with each heir. Two nodes may name each other."""
 

@@ -62,11 +62,11 @@ TRANSITIONS: Final[dict[TakeoverPhase, dict[TakeoverPhase, str]]] = {
 class Claim(msgspec.Struct, array_like=True):
     node_id: bytes
     successors: dict[bytes, str]
-    """Their endpoints."""
+    """The endpoints of the successors, by owner."""
     incarnation: int = 0
-    """That of the claiming node. 0 if unknown."""
+    """The incarnation of the claiming node. 0 means unknown."""
     moves: dict[bytes, int] = {}
-    """Those of the successors, as in `SuccessorLocation`."""
+    """The move counts of the successors, as in `SuccessorLocation`."""
 
 
 class Takeovers:

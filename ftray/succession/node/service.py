@@ -244,30 +244,18 @@ class Succession:
         return here._replace(records=self.logic.replica.count_needed())
 
     def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: DrainProgress) -> None:
-        """Their nodes move them, when they learn of the drain."""
+        """Does nothing: the nodes whose records are here move them when they learn of the drain."""
 
     # --- effects -----------------------------------------------------------------------------------------------------
 
     def _carry_out(self, effect: e.Effect) -> None:
-        peers = self._peers
-        store = self._store
-        own = self._node_id
         match effect:
-            case e.Send(node_id, message, payload):
-                if (peer := peers.alive.get(node_id)) is not None and peer.link is not None:
-                    peer.link.send(message, payload)
-            case e.Reply(node_id, message):
-                peers.reply(node_id, message)
+            case e.Send() | e.Reply() | e.Connect() | e.Deliver() | e.Broadcast():
+                self._send_to_nodes(effect)
             case e.ToProcess(worker_id, message):
                 self._clients.send(worker_id, message)
             case e.After(delay_ms, event):
                 self._reactor.call_later(delay_ms, partial(self.handle, event))
-            case e.Connect(node_id):
-                peers.use(node_id)
-            case e.Deliver(node_id, message):
-                peers.send(node_id, message)
-            case e.Broadcast(message):
-                peers.broadcast(message)
             case e.Commit(command, then):
                 self._gcs.command(command, lambda result: self.handle(then, result.ok))
             case e.Read() | e.ReadIncarnation():
@@ -276,26 +264,51 @@ class Succession:
                 self._pool.started(worker_id, self._reactor.now_ms())
                 self._processes.fork(worker_id, successor=True)
             case e.Located(worker_id, node_id):
-                store.owner_at(worker_id, b"" if node_id == own else node_id)
+                self._store.owner_at(worker_id, b"" if node_id == self._node_id else node_id)
             case e.Ready(worker_id, endpoint):
                 self.on_ready.emit(worker_id, endpoint)
             case e.Confirm():  # A load report in reply shows that a node has read earlier messages.
                 self._loads.request_all(partial(self._confirm, effect), d.OWNERS_STUCK_MS)
             case e.Disown(worker_id):
-                if worker_id not in self._clients.by_id:
-                    self._processes.kill(worker_id, "its node was fenced")
-                store.owner_gone(worker_id)
+                self._disown(worker_id)
             case e.GiveUp(worker_id):
-                cause = self._exits.get(worker_id) or DeathCauseRecord(own.hex(), worker_id=worker_id.hex())
-                self._gcs.command(WorkerDied(worker_id, own, cause), lambda result: None)
-                store.owner_gone(worker_id)
-                peers.broadcast(ClientDied(worker_id))
+                self._give_up(worker_id)
             case e.Abandoned(worker_id):
                 self.on_abandoned.emit(worker_id)
             case e.ReportObjects(owners):
-                self._copies.announce_primaries(b"", own, [x for x, _, owner in store.primaries() if owner in owners])
+                object_ids = [object_id for object_id, _, owner in self._store.primaries() if owner in owners]
+                self._copies.announce_primaries(b"", self._node_id, object_ids)
             case _:
                 assert_never(effect)
+
+    def _send_to_nodes(self, effect: e.Send | e.Reply | e.Connect | e.Deliver | e.Broadcast) -> None:
+        peers = self._peers
+        match effect:
+            case e.Send(node_id, message, payload):
+                if (peer := peers.alive.get(node_id)) is not None and peer.link is not None:
+                    peer.link.send(message, payload)
+            case e.Reply(node_id, message):
+                peers.reply(node_id, message)
+            case e.Connect(node_id):
+                peers.use(node_id)
+            case e.Deliver(node_id, message):
+                peers.send(node_id, message)
+            case e.Broadcast(message):
+                peers.broadcast(message)
+            case _:
+                assert_never(effect)
+
+    def _disown(self, worker_id: bytes) -> None:
+        if worker_id not in self._clients.by_id:
+            self._processes.kill(worker_id, "its node was fenced")
+        self._store.owner_gone(worker_id)
+
+    def _give_up(self, worker_id: bytes) -> None:
+        """Reports an owner dead that will get no successor."""
+        cause = self._exits.get(worker_id) or DeathCauseRecord(self._node_id.hex(), worker_id=worker_id.hex())
+        self._gcs.command(WorkerDied(worker_id, self._node_id, cause), lambda result: None)
+        self._store.owner_gone(worker_id)
+        self._peers.broadcast(ClientDied(worker_id))
 
     def _confirm(self, confirm: e.Confirm) -> None:
         if self.owners.may_confirm(confirm):

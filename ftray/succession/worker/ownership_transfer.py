@@ -62,6 +62,9 @@ pin_name(OwnerSnapshot, "ftray.worker.succession", "Will")
 pin_name(TableSnapshot, "ftray.ownership.succession", "Estate")
 pin_name(EntrySnapshot, "ftray.ownership.succession", "Left")
 
+InheritedActors = dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
+"""As `OwnerSnapshot.actors`."""
+
 
 class OwnershipTransfer:
     def __init__(
@@ -111,26 +114,15 @@ class OwnershipTransfer:
             self._runtime.flush()
 
     def _send_state(self, link: Link, callers: list[PeerHello], keeps_pins: bool) -> None:
-        creation = self._actors.creation
-        ends = creation.owned if self._runtime.is_driver else set()  # a driver's own actors end with it
-        actors = {
-            actor_id: (calls.name, actor_id in creation.owned, creation.holds.get(actor_id, ()))
-            for actor_id, calls in self._actors.calls.items()
-            if (actor_id in creation.owned or actor_id in creation.holds) and actor_id not in ends
-        }
+        actors = self._inherited_actors()
         lineage = self._reconstruction.lineage
         functions = self._lineage_functions()
         self._refund_unfinished_tasks()
         lost_nodes = self._recovery.prepare_transfer(
             lambda x: x.actor is not None or x.function.function_id in functions
         )
-        held = Counter(x for _, _, holds in actors.values() for x in holds) + self._escapes.unreleased
         unfinished = self._unfinished_tasks()
-        for task_id in unfinished:  # the successor runs them again
-            if (task := self._escapes.unfinished(task_id)) is not None:
-                held.update(task.pinned_ids)
-        held.update(x for found in lineage.tasks.values() for x in found.task.pinned_ids)
-        release_own_references(self._runtime.table, held, keeps_pins)
+        release_own_references(self._runtime.table, self._inherited_references(actors, unfinished), keeps_pins)
         self._runtime.run_effects()
         self._send_frees()  # the successor will not know these objects
         may_restart = self._actors.creation.may_restart_detached()
@@ -140,10 +132,37 @@ class OwnershipTransfer:
             self._escapes.discard()
             return
         self._runtime.reactor.flush_dirty()
+        state = self._snapshot(callers, borrowers, actors)
+        self._peers.leave()
+        self._escapes.stop()
+        link.send(
+            TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)),
+            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned),
+        )
+
+    def _inherited_actors(self) -> InheritedActors:
+        creation = self._actors.creation
+        ends = creation.owned if self._runtime.is_driver else set()  # a driver's own actors end with it
+        return {
+            actor_id: (calls.name, actor_id in creation.owned, creation.holds.get(actor_id, ()))
+            for actor_id, calls in self._actors.calls.items()
+            if (actor_id in creation.owned or actor_id in creation.holds) and actor_id not in ends
+        }
+
+    def _inherited_references(self, actors: InheritedActors, unfinished: list[bytes]) -> Counter[bytes]:
+        """The references that the successor holds in place of this process, with their counts."""
+        held = Counter(x for _, _, holds in actors.values() for x in holds) + self._escapes.unreleased
+        for task_id in unfinished:  # the successor runs them again
+            if (task := self._escapes.unfinished(task_id)) is not None:
+                held.update(task.pinned_ids)
+        held.update(x for found in self._reconstruction.lineage.tasks.values() for x in found.task.pinned_ids)
+        return held
+
+    def _snapshot(self, callers: list[PeerHello], borrowers: list[bytes], actors: InheritedActors) -> OwnerSnapshot:
         addresses = self._liveness.detector.addresses()  # of borrowers whose links have broken
         for peer in (*callers, *(each.peer for each in self._peers.incoming.values())):
             addresses[peer.worker_id] = peer.endpoint, peer.node_id
-        state = OwnerSnapshot(
+        return OwnerSnapshot(
             export_references(self._runtime.table),
             {
                 object_id: self._value(object_id, entry)
@@ -156,12 +175,6 @@ class OwnershipTransfer:
             },
             {x: addresses[x] for x in borrowers if x in addresses},
             actors,
-        )
-        self._peers.leave()
-        self._escapes.stop()
-        link.send(
-            TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)),
-            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned),
         )
 
     def _unfinished_tasks(self) -> list[bytes]:

@@ -38,7 +38,7 @@ class _Call(msgspec.Struct, eq=False):
     payload: Any
     refs: list[Any] = []
     resumed: bool = False
-    """It is on its way from the receiver's queue to `admit`."""
+    """The call is on its way from the receiver's queue to `admit`."""
 
 
 class DeferredCalls:

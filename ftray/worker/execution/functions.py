@@ -37,7 +37,7 @@ class FunctionCache:
         self._round = 0
         """Rises with each `CHECK_BYTES`, which ends the earlier rechecks."""
         self._names: OrderedDict[bytes, str | None] = OrderedDict()
-        """Of unloaded functions, for the timeline."""
+        """The names of unloaded functions, for the timeline."""
 
     def load(
         self, function_id: bytes, submitter: PeerHello | None = None, inspect: Callable[[bytes], None] | None = None
@@ -70,7 +70,7 @@ class FunctionCache:
             self._runtime.reactor.flush_dirty()
 
     def _unload(self, function_ids: list[bytes]) -> None:
-        """Not under the lock: it may run finalisers."""
+        """Drops these functions. Call it without the lock, since it may run finalisers."""
         for function_id in function_ids:
             if self._sizes.pop(function_id, None) is not None:
                 self._names[function_id] = getattr(self.loaded.pop(function_id, None), "__name__", None)

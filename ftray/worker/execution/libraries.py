@@ -123,7 +123,7 @@ class LibraryWatch:
         )
 
     def _on_import(self, module: str, problem: str) -> None:
-        """Under the import lock, which the service loop may need. So it only queues the work."""
+        """Queues the work for an import. It runs under the import lock, which the service loop may need."""
         if is_module_name(module):
             self._noted.append(module)
             self._has_library = self._has_library or not PRELOADED[package_of(module)].is_companion
@@ -146,7 +146,7 @@ class LibraryWatch:
             self.report()
 
     def report(self) -> None:
-        """Under the runtime's lock."""
+        """Tells the node which libraries were imported since the last report. Call it under the runtime's lock."""
         if self._is_reporting:
             self._is_reporting = False  # first, so that a later import is reported too
             noted = [self._noted.popleft() for _ in range(len(self._noted))]

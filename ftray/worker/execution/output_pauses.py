@@ -47,7 +47,7 @@ class OutputPauses:
             self.on_ended()
 
     def wait_between_calls(self, owner: bytes) -> None:
-        """In the main thread of an actor."""
+        """Blocks an actor's main thread while this owner has paused it and no other caller has a call queued."""
         while owner in self.current and not self._state.exit_reason and self._works_only_for(owner):
             self._receiver.flush()
             self._receiver.poll(-1)

@@ -66,7 +66,7 @@ class OwnedState:
         self._submitter = submitter
         self._actors = actors
         self.borrowed = runtime.table.borrowed_by
-        """Not empty while other processes hold objects owned here."""
+        """The objects owned here that other processes hold, by borrower."""
         self._handoffs = runtime.table.handoffs
         self.reported = False
         """The node has been notified that this worker owns something."""

@@ -34,7 +34,7 @@ BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
 _NUMBERS = frozenset((type(None), bool, int, float))
-"""Their packed form is their pickle. Bypassing `serialize` saves three calls for each result."""
+"""The types whose packed form is their pickle. Bypassing `serialize` saves three calls for each result."""
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:

@@ -97,7 +97,7 @@ class WorkerState:
         self.last_task = False
         """The worker exits after the next reply: its function has reached `max_calls`."""
         self.exit_reason = ""
-        """Not empty once the worker is exiting."""
+        """Why the worker is exiting; empty while it is not."""
         self.exit_code = 0
         """Non-zero means an unclean exit, after which an actor may be restarted."""
         self.lingers = False
@@ -105,7 +105,7 @@ class WorkerState:
         self.migrating = False
         """The actor is restarting on another node."""
         self.calls_returned = False
-        """Its callers have been told so, and read no later reply. Under the channels' lock."""
+        """The actor's callers know that it moves, and read no later reply. Access it under the channels' lock."""
         self.muted = False
         """The exit is deciding what a successor takes over. Calls that still run send nothing more. Set under the
         runtime's and the channels' lock."""

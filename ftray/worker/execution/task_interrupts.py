@@ -51,7 +51,7 @@ class TaskInterrupts:
         """The task to interrupt; empty once it has been."""
 
     def install(self) -> None:
-        """In the worker's main thread, at its start."""
+        """Installs the handler of the cancellation signal. Call it in the worker's main thread, at its start."""
         system.set_signal_handler(CANCEL_SIGNAL, self._on_signal)
 
     def interrupt(self, task_id: bytes) -> None:

@@ -128,7 +128,8 @@ class UsageMeter:
             self.due_s = self._last.at_s + INTERVAL_S
 
     def on_task_ended(self, message: Push, started_s: float, now_s: float) -> None:
-        """In the main thread, if a reading is due or the task has taken `SLOW_S`."""
+        """Measures a task that has ended. The main thread calls it if a reading is due, or if the task has taken
+        `SLOW_S`."""
         if now_s < self.due_s:
             spent_s = max(self._extras_spent_s, now_s - EXTRAS_MAX * EXTRA_EVERY_S) + EXTRA_EVERY_S
             if spent_s > now_s or self.due_s == inf:

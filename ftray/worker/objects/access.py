@@ -803,7 +803,7 @@ class ObjectAccess(StoreClient):
         return load
 
     def task_ref_loader(self, token: Any) -> Callable[[bytes, bytes, str], Any]:
-        """The same for references inside the arguments of a running task."""
+        """A function that loads the references inside the arguments of a running task."""
         runtime = self.runtime
 
         def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:

@@ -57,7 +57,7 @@ class _Arrival:
             future.arrived()
 
     def cancel(self, _: object = None) -> None:
-        """Also when the future has been dropped."""
+        """Stops waiting for the object. This is also called when the future has been dropped."""
         if (listeners := self.listeners) is not None:
             listeners.discard(self)
         self.held = self.listeners = self._future = None

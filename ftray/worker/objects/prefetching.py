@@ -52,7 +52,7 @@ class Prefetch:
         self._tries: dict[bytes, int] = {}
 
     def begin(self) -> None:
-        """Not under the lock."""
+        """Starts to prefetch each object as soon as it is ready. Call it without the lock."""
         self._objects.callbacks.prepare()
         object_ids = list(self._refs)  # Another thread clears them if one has failed.
         if not object_ids:

@@ -16,15 +16,15 @@ KEEP_MS: Final = 20.0
 LOAN_TICKS: Final = 3
 """A loan ends after so many intervals without an object."""
 IDLE_BYTES_MAX: Final = 16 << 20
-"""More than this in pins without a use is released at once."""
+"""Unused pins beyond this size are released at once."""
 FREED_BYTES_MAX: Final = 3 << 20
-"""The same for objects that have lost their last reference."""
+"""Pins of objects that have lost their last reference are released at once beyond this size."""
 STORE_SHARES: Final = 32
 """Neither is more than one in so many bytes of the store."""
 LOAN_BYTES: Final = 4 << 20
 """Loans grow to this size. Larger ones save few requests, and their memory leaves the processor's cache."""
 LOAN_OBJECT_BYTES_MAX: Final = 4 << 20
-"""For a larger object, a request costs little beside the copy."""
+"""The largest object that is stored in borrowed space. For a larger one, a request costs little beside the copy."""
 LOAN_OBJECTS_MIN: Final = 2
 
 
@@ -122,7 +122,8 @@ class LentSpace:
 
 
 def objects_to_borrow(size: int, streak: int) -> int:
-    """For how many more objects like this one to ask, after `streak` that were stored in quick succession."""
+    """The number of further objects like this one to borrow space for, after `streak` were stored in quick
+    succession."""
     if streak < 1 or not 0 < size <= LOAN_OBJECT_BYTES_MAX:
         return 0
     return max(LOAN_OBJECTS_MIN, min(2 * streak, RECORDS_MAX, LOAN_BYTES // size))

@@ -42,7 +42,7 @@ class ClusterLock:
             self._runtime.flush()
 
     def release(self) -> None:
-        """Also ends the wait for the lock."""
+        """Releases the lock, or ends the wait for it."""
         self._is_wanted = False
         if self._is_held:
             self._is_held = False

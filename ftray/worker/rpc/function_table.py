@@ -46,7 +46,8 @@ RECENT_BYTES_MAX = 16 << 20
 CODE_BYTES_MIN = 16 << 10
 """What a small function counts for, with its records and its loaded form."""
 PERMANENT_BYTES = 4 << 20
-"""So much of a process's first code stays until the job ends. Most programs thus never hold or release any."""
+"""The first code that a process exports stays until the job ends, up to this size. Most programs thus never hold or
+release any."""
 RELEASE_BYTES = 1 << 20
 """Dropped code is released in batches of this size. Until then it may be exported again, and workers keep its state."""
 RELEASE_COUNT_MAX = 1_000
@@ -103,7 +104,7 @@ class Export:
         self._dropped.append(self._function_id)
 
     def take_size(self) -> int:
-        """Its size the first time, and then 0: the lineage counts it with one task."""
+        """Returns the code's size the first time, and then 0, so that the lineage counts it with only one task."""
         size, self._size_bytes = self._size_bytes, 0
         return size
 
@@ -115,7 +116,7 @@ class HeldCode:
         self.kept: set[bytes] = set()
         """Never released."""
         self.size_bytes = 0
-        """Of all that is held."""
+        """The total size of the code that is held."""
         self.dropped: deque[bytes] = deque()
         """Finalisers append to it."""
         self._permanent_bytes = 0

@@ -71,7 +71,7 @@ class Liveness:
         self._successors: dict[bytes, str] = {}
         """The endpoints of successors, by the id of the process they replace."""
         self.generations: dict[bytes, int] = {}
-        """Of the successors of crashed processes."""
+        """The generations of the successors of crashed processes."""
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
         """Reconnect callbacks, run once a process is known to be alive."""
         raylet.router.register(LivenessReply, self.on_raylet_report)

@@ -39,9 +39,9 @@ Q = TypeVar("Q", bound=PeerQuery)
 Reply: TypeAlias = Callable[[bytes | None], None]
 """Takes the answer to a query, under the runtime's lock. None stands for a refusal, or for a dead peer."""
 _REQUESTS = frozenset((m.AddBorrowers, m.RemoveBorrowers, m.CancelTask, m.ClientQuery, LenderReport))
-"""Their handlers need the sender's greeting, which only an incoming link has."""
+"""The messages whose handlers need the sender's greeting, which only an incoming link has."""
 _REPLIES = frozenset((m.BorrowersAdded, m.ObjectResolved))
-"""Their handlers need the `PeerChannel`, which only an outgoing link has."""
+"""The messages whose handlers need the `PeerChannel`, which only an outgoing link has."""
 
 
 class PeerChannel(msgspec.Struct, eq=False):

@@ -41,7 +41,7 @@ class Callbacks:
         self._wakeups: system.SimpleQueue[None] = system.SimpleQueue()
         """Gets one item for each idle thread to wake."""
         self.threads: set[int] = set()
-        """Their identifiers."""
+        """The identifiers of the pool's threads."""
         self._idle = 0
         self._taken = 0
         self._watching = False

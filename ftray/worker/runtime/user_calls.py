@@ -28,7 +28,8 @@ class UserCall(Struct):
     task: TaskContext | None
     parent: UserCall | None
     label: object
-    """Its `str` distinguishes the call from the others of its parent. If it is a function, its result does."""
+    """A value whose `str` distinguishes the call from the others of its parent, or a function that returns such a
+    value."""
     progress: Any = None
     """Belongs to `api/task_progress.py`."""
 
