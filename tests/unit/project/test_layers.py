@@ -1,4 +1,4 @@
-"""The import rules of ARCHITECTURE.md, checked on the syntax tree.
+"""The import rules of the project, checked on the syntax tree.
 
 - *Purity*: a logic module imports nothing that can do I/O, read a clock or draw randomness, and none of our shells.
 - *Layers*: each package imports only the packages that the table allows. This includes imports inside functions and
@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -25,8 +27,8 @@ ROOT = Path(__file__).resolve().parents[3]
 IMPURE = frozenset(
     ("trio", "socket", "time", "random", "os", "threading", "select", "subprocess", "signal", "asyncio", "logging")
 )
-IMPORTERS = ("import_module", "importlib.import_module", "load")
-"""Functions that import the modules that their arguments name."""
+IMPORT_BY_NAME = re.compile(r"\b(?:import_module|load)\(([^()]*)\)")
+"""A call that imports the modules that its arguments name."""
 
 # Packages and single modules whose code is logic, and shells inside them. Elsewhere, a module whose docstring gives its
 # role as logic or pure is held to the same, but that it may log, and name types of shells.
@@ -272,17 +274,21 @@ def is_logic(module: str) -> bool:
 
 def says_logic(source: str) -> bool:
     """Whether a module's docstring gives its role as logic, or as pure."""
-    role = re.search(r"^Role: ([^\n.:;,]*)", ast.get_docstring(ast.parse(source)) or "", re.MULTILINE)
+    role = re.search(r"^Role: ([^\n.:;,]*)", source.partition('\n"""')[0], re.MULTILINE)
     return role is not None and re.match(r"(logic|pure)\b", role[1]) is not None
 
 
-def statements_for_types(tree: ast.Module) -> set[ast.stmt]:
-    """All statements in the body of an `if TYPE_CHECKING:`. Its `else` is executed, and not among them."""
-    guarded: set[ast.stmt] = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
-            guarded.update(inner for stmt in node.body for inner in ast.walk(stmt) if isinstance(inner, ast.stmt))
-    return guarded
+def statements(body: list[ast.stmt], for_types: bool = False) -> Iterator[tuple[ast.stmt, bool]]:
+    """All statements, each with whether it is in the body of an `if TYPE_CHECKING:`."""
+    for node in body:
+        yield node, for_types
+        guards = (
+            isinstance(node, ast.If) and getattr(node.test, "id", getattr(node.test, "attr", "")) == "TYPE_CHECKING"
+        )
+        yield from statements(getattr(node, "body", []), for_types or guards)
+        for block in (*getattr(node, "handlers", ()), *getattr(node, "cases", ())):
+            yield from statements(block.body, for_types)
+        yield from statements([*getattr(node, "orelse", ()), *getattr(node, "finalbody", ())], for_types)
 
 
 def imports(module: str, source: str, *, is_package: bool, known: frozenset[str]) -> Iterator[Import]:
@@ -290,33 +296,32 @@ def imports(module: str, source: str, *, is_package: bool, known: frozenset[str]
 
     `from a import b` names the module `a.b` if that is one of `known`, else `a`.
     """
-    tree = ast.parse(source)
-    guarded = statements_for_types(tree)
     package = module if is_package else module.rpartition(".")[0]
-    for node in ast.walk(tree):
+    for node, for_types in statements(ast.parse(source).body):
         if isinstance(node, ast.Import):
             for alias in node.names:
-                yield Import(alias.name, node.lineno, node in guarded)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in IMPORTERS:
-            for name in (each.value for each in node.args if isinstance(each, ast.Constant) and each.value in known):
-                yield Import(name, node.lineno, False)
+                yield Import(alias.name, node.lineno, for_types)
         elif isinstance(node, ast.ImportFrom):
-            base = node.module or ""
-            if node.level:
-                parents = package.split(".")
-                base = ".".join([*parents[: len(parents) - node.level + 1], *([node.module] if node.module else [])])
+            base = resolve_name("." * node.level + (node.module or ""), package)
             for name in dict.fromkeys(f"{base}.{alias.name}" for alias in node.names):
-                yield Import(name if name in known else base, node.lineno, node in guarded)
+                yield Import(name if name in known else base, node.lineno, for_types)
+    for call in IMPORT_BY_NAME.finditer(source):
+        for name in known.intersection(re.findall(r'"([\w.]+)"', call[1])):
+            yield Import(name, source.count("\n", 0, call.start()) + 1, False)
 
 
 def violations(module: str, source: str, known: frozenset[str], *, is_package: bool = False) -> list[str]:
     """What a module imports against the rules, one line each; empty if all is well."""
+    return forbidden(module, imports(module, source, is_package=is_package, known=known))
+
+
+def forbidden(module: str, items: Iterable[Import]) -> list[str]:
     package = package_of(module)
     # A module at the top that is no package (a demo, a facade) is above all packages.
     allowed = EVERYTHING if package is None else (package, *MAY_IMPORT[package])
     logic = is_logic(module)
     found = []
-    for item in imports(module, source, is_package=is_package, known=known):
+    for item in items:
         top = item.target.partition(".")[0]
         where = f"{module}:{item.line} imports {item.target}"
         if logic and item.for_types_only and module in SAY_LOGIC:
@@ -349,15 +354,16 @@ SAY_LOGIC = frozenset(
 MAPPED = frozenset(MAY_IMPORT) | frozenset(LOGIC) | frozenset(SHELLS_IN_LOGIC_PACKAGES)
 
 
-@pytest.mark.slow
+@cache
+def imports_of(module: str) -> list[Import]:
+    path = MODULES[module]
+    source = path.read_text(encoding="utf-8")
+    return list(imports(module, source, is_package=path.name == "__init__.py", known=MAPPED | frozenset(MODULES)))
+
+
 def test_the_project_keeps_to_the_map() -> None:
-    known = MAPPED | frozenset(MODULES)
-    found = [
-        line
-        for module, path in MODULES.items()
-        for line in violations(module, path.read_text(encoding="utf-8"), known, is_package=path.name == "__init__.py")
-    ]
-    assert not found, "\n".join(["imports against ARCHITECTURE.md:", *found])
+    found = [line for module in MODULES for line in forbidden(module, imports_of(module))]
+    assert not found, "\n".join(["imports that MAY_IMPORT does not allow:", *found])
 
 
 def in_cycles(graph: dict[str, set[str]]) -> list[str]:
@@ -387,44 +393,55 @@ def packages_in_cycles(edges: set[tuple[str, str]], packages: set[str]) -> list[
     return [name for name in in_cycles(siblings) if name in packages]
 
 
-@pytest.mark.slow
-def test_no_package_is_part_of_an_import_cycle() -> None:
-    known = frozenset(MODULES)
-    located = {
-        name: name.removeprefix("ftray.") if ROOT / "chaos" in path.parents else name for name, path in MODULES.items()
+def layer_of(module: str) -> str:
+    """The entry of the table that has a module. A module at the top that is in no entry is a layer of its own."""
+    if ROOT / "chaos" in MODULES[module].parents:
+        return "chaos"
+    layer = package_of(module) or module
+    return "ftray.api" if layer == "ftray.checkpoints.api" else layer
+
+
+def ungrouped(module: str) -> str:
+    """A name for a module as if the groups of `ftray.api` did not exist."""
+    is_grouped = any(is_within(module, group) for group in API_GROUPS)
+    return f"ftray.api.{module.replace('.', '_')}" if is_grouped else module
+
+
+def edges(*, with_types: bool) -> set[tuple[str, str]]:
+    """All pairs of an importer and the module of ours that it imports."""
+    return {
+        (module, item.target)
+        for module in MODULES
+        for item in imports_of(module)
+        if item.target in MODULES and item.target != module and (with_types or not item.for_types_only)
     }
-    for name in located:
-        if any(name.startswith(f"{feature}.") for feature in FEATURES):
-            located[name] = "ftray." + name.removeprefix("ftray.").replace(".", "_", 1)
-        elif any(is_within(name, group) for group in API_GROUPS):
-            located[name] = f"ftray.api.{name.replace('.', '_')}"
-    located["ftray.compat.ray_only.scripts.scripts"] = "ftray.ray_scripts"  # The entry point of the `ray` command.
-    located["ftray.autoscaler.sdk"] = "ftray.sdk"  # Public names, which are in that package only to match Ray's.
-    edges = {
-        (located[module], located[item.target])
-        for module, path in MODULES.items()
-        for item in imports(
-            module, path.read_text(encoding="utf-8"), is_package=path.name == "__init__.py", known=known
-        )
-        if item.target in MODULES
+
+
+def graph_of(pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+    graph: dict[str, set[str]] = {}
+    for importer, imported in pairs:
+        if importer != imported:
+            graph.setdefault(importer, set()).add(imported)
+    return graph
+
+
+def test_no_layer_is_part_of_an_import_cycle() -> None:
+    pairs = {(layer_of(importer), layer_of(imported)) for importer, imported in edges(with_types=True)}
+    assert in_cycles(graph_of(pairs)) == []
+
+
+def test_no_package_inside_a_layer_is_part_of_an_import_cycle() -> None:
+    inside = {
+        (ungrouped(importer), ungrouped(imported))
+        for importer, imported in edges(with_types=True)
+        if layer_of(importer) == layer_of(imported)
     }
-    packages = {located[name] for name, path in MODULES.items() if path.name == "__init__.py"}
-    assert packages_in_cycles(edges, packages) == []
+    packages = {name for name, path in MODULES.items() if path.name == "__init__.py"}
+    assert packages_in_cycles(inside, packages) == []
 
 
 def test_no_module_is_part_of_an_import_cycle() -> None:
-    known = frozenset(MODULES)
-    graph = {
-        module: {
-            item.target
-            for item in imports(
-                module, path.read_text(encoding="utf-8"), is_package=path.name == "__init__.py", known=known
-            )
-            if not item.for_types_only and item.target != module
-        }
-        for module, path in MODULES.items()
-    }
-    assert in_cycles(graph) == []
+    assert in_cycles(graph_of(edges(with_types=False))) == []
 
 
 def test_a_planted_cycle_is_found() -> None:
@@ -439,21 +456,13 @@ def test_every_package_is_on_the_map() -> None:
     assert not unknown, f"enter these in ARCHITECTURE.md and in MAY_IMPORT: {unknown}"
 
 
-def test_every_package_of_the_architecture_page_is_in_the_table() -> None:
-    page = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-    rows = [line.split("|")[1] for line in page.splitlines() if line.startswith("| `")]
-    names = {name for row in rows for name in re.findall(r"`([\w/.]+)`", row)}
-    assert names, "ARCHITECTURE.md has no table of packages"
-    dotted = {
-        ".".join(
-            [
-                *(() if name.startswith("chaos/") else ("ftray",)),
-                *name.removeprefix("ftray/").removesuffix("/").removesuffix(".py").split("/"),
-            ]
-        ).removesuffix(".__init__")
-        for name in names
-    }
-    assert dotted <= set(MAY_IMPORT)
+def test_the_code_map_has_the_packages_and_fits_one_screen() -> None:
+    code_map = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("## Code map")[2].partition("\n#")[0]
+    rows = [line.split("|")[1] for line in code_map.splitlines() if line.startswith("| ")]
+    shown = {name for row in rows for name in re.findall(r"`(\w+)/`", row)}
+    packages = {path.parent.name for path in ROOT.glob("ftray/*/__init__.py")}
+    assert shown == packages - {"demo", "user_input"}
+    assert len(code_map.splitlines()) <= 35
 
 
 @pytest.mark.parametrize(
@@ -481,6 +490,9 @@ def test_every_package_of_the_architecture_page_is_in_the_table() -> None:
         ("ftray.gcs.server", "from ftray.store import arena", "ftray.store.arena"),
         ("ftray.raylet.node", "from ..worker import core", "ftray.worker"),
         ("ftray.worker.core", "def f():\n    from ftray.raylet import node", "ftray.raylet"),
+        ("ftray.worker.core", 'import_module("ftray.raylet")', "ftray.raylet"),
+        ("ftray.worker.execution.state", "import ftray.durable.actor", "ftray.durable.actor"),
+        ("ftray.durable.log.records", "import threading", "threading"),
         ("ftray.worker.core", "import ftray", "ftray"),
         ("ftray.worker.core", "from ftray import get", "ftray"),
         ("ftray.api.actors", "from ftray import cli", "ftray.cli"),
