@@ -38,10 +38,10 @@ VERSION = 1
 DURABLE_SHARE = 0.75
 CHECKPOINTS_SHARE = 0.2
 AIMED_SHARE = 0.6
-"""So many durable programs get a crash that is aimed at an owner or a durable actor. Half of them get no other
-fault."""
+"""The share of durable programs that get a crash that is aimed at an owner or a durable actor. Half of them get no
+other fault."""
 AT_ACCOUNTS_SHARE = 0.9
-"""So many programs with transfers get faults that are aimed at accounts. Most of them get no other fault."""
+"""The share of programs with transfers that get faults that are aimed at accounts. Most of them get no other fault."""
 AT_SAVES_SHARE = 0.7
 AT_DRILL_SHARE = 0.4
 MEMORY_PERIOD_MS = 5
@@ -51,7 +51,9 @@ VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
 }  # fmt: skip
-"""So many swarm seeds have each variation."""
+"""The share of swarm seeds that have each variation."""
+Variations = dict[str, random.Random]
+"""The variations that a seed has, each with its random stream."""
 Market = Literal["", "spot", "on-demand"]
 
 
@@ -60,7 +62,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     heads: Annotated[int, Meta(ge=1, le=9)] = 1
     driver_on_head: bool = True
-    """Else the driver has a node of its own, and every head may be killed."""
+    """Whether the driver runs on a head. If not, it has a node of its own, and every head may be killed."""
     latency_ms: Annotated[float, Meta(gt=0.0, le=1_000.0)] = 0.3
     """The longest delay of a packet on a healthy network."""
     socket_bytes: Annotated[int, Meta(ge=4096)] = 1 << 20
@@ -68,15 +70,16 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     pause_ms: Milliseconds = 1.0
     """How long the driver waits at each pause of its program."""
     settings: dict[str, int | float] = {}
-    """Those of the cluster that differ from the defaults."""
+    """The cluster's settings that differ from the defaults."""
     spare_nodes: Annotated[int, Meta(ge=0, le=20)] = 0
-    """Nodes beyond those of the shape. So many may be lost for good."""
+    """The number of nodes beyond those of the shape. This many may be lost permanently. So many may be lost for
+    good."""
     markets: tuple[Market, ...] = ()
     """The market type of each node. Further ones have no label."""
     driver_market: Market = ""
-    """That of the driver's own node."""
+    """The market type of the driver's own node."""
     zones: Annotated[int, Meta(ge=0, le=20)] = 0
-    """The nodes are in so many zones, in turn."""
+    """The number of zones, to which the nodes are assigned in turn."""
 
     def labels_of(self, node: int) -> dict[str, str]:
         market = self.markets[node] if node < len(self.markets) else ""
@@ -103,14 +106,45 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[str, ...] = tuple(GROUPS)
     durable: bool | None = None
     transfers: bool | None = None
-    """Only durable programs have them, so True makes all programs durable."""
+    """Whether programs have transfers between accounts. Only durable programs have them, so True makes all programs
+    durable."""
     swarm: bool | None = None
     spot: bool | None = None
 
 
 def draw_scenario(seed: int, choices: Choices) -> Scenario:
-    rng = random.Random(f"{seed}/cluster")
+    """Draws a cluster, a program and faults. Each variation draws from a random stream of its own."""
     varied = _draw_variations(seed, choices)
+    shape, layout = _draw_cluster(seed, choices, varied)
+    durability = random.Random(f"{seed}/durability")
+    durable = durability.random() < DURABLE_SHARE or choices.transfers
+    if durable if choices.durable is None else choices.durable:
+        shape = replace(shape, durable=True, checkpoints=durability.random() < CHECKPOINTS_SHARE)
+    transfers = transfers_stream(random.Random(f"{seed}/transfers"), choices.transfers) if shape.durable else None
+    program = _draw_varied_program(seed, shape, transfers, varied)
+    faults = _draw_base_faults(seed, program, choices.groups, durability, transfers, varied)
+    faults = _add_varied_faults(program, faults, choices.groups, layout.latency_ms, varied)
+    if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
+        layout = replace(layout, pause_ms=AFTER_DRAIN_MS + 1.0)
+    if holds := varied.get("holds"):
+        faults = fault_drawing.add_holds(holds, faults, choices.groups)
+    if "hungry" in varied or any(fault.kind == FaultKind.MEMORY_FULL for fault in faults):
+        layout = replace(layout, settings={**layout.settings, "memory_monitor_period_ms": MEMORY_PERIOD_MS})
+    if permanent := varied.get("permanent"):
+        faults = fault_drawing.make_permanent(permanent, faults)
+        layout = replace(layout, spare_nodes=min(2, sum(x.permanent and x.kind.target == "node" for x in faults)))
+        program = _without_unused_scarce(program)
+    if spot := varied.get("spot"):
+        layout = _with_markets(spot, layout, shape.nodes + layout.spare_nodes)
+    if shape.durable and (drill := varied.get("drill")):
+        program = with_drill(drill, program)
+        if "crash" in choices.groups and drill.random() < AT_DRILL_SHARE:
+            faults = fault_drawing.add_crash_at_drill(drill, program, faults)
+    return Scenario(seed=seed, layout=layout, faults=faults, program=program)
+
+
+def _draw_cluster(seed: int, choices: Choices, varied: Variations) -> tuple[Shape, Layout]:
+    rng = random.Random(f"{seed}/cluster")
     heads = rng.choice((1, 1, 1, 1, 3))
     nodes = rng.choice((2, 2, 3, 3, 4))
     (calls,) = rng.choices((6, 10, 15, 25, 40, 100), (20, 28, 25, 16, 8, 3))
@@ -138,11 +172,10 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if settings := varied.get("settings"):
         shape = replace(shape, inline_bytes=draw_inline_bytes(settings, shape.inline_bytes))
         layout = replace(layout, settings={**draw_settings(settings), **layout.settings})
-    durability = random.Random(f"{seed}/durability")
-    durable = durability.random() < DURABLE_SHARE or choices.transfers
-    if durable if choices.durable is None else choices.durable:
-        shape = replace(shape, durable=True, checkpoints=durability.random() < CHECKPOINTS_SHARE)
-    transfers = transfers_stream(random.Random(f"{seed}/transfers"), choices.transfers) if shape.durable else None
+    return shape, layout
+
+
+def _draw_varied_program(seed: int, shape: Shape, transfers: random.Random | None, varied: Variations) -> Program:
     program = draw_program(random.Random(f"{seed}/program"), shape, transfers, cycles="cycles" in varied)
     if concurrency := varied.get("concurrency"):
         program = with_concurrency_groups(concurrency, program)
@@ -151,41 +184,42 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if progress := varied.get("progress"):
         program = with_progress(progress, program)
         program = with_progress_loops(random.Random(f"{seed}/loops"), program)
-    weights = fault_drawing.usual_weights(choices.groups)
-    if kinds := varied.get("kinds"):
-        weights = fault_drawing.swarm_weights(kinds, choices.groups)
+    return program
+
+
+def _draw_base_faults(
+    seed: int,
+    program: Program,
+    groups: tuple[str, ...],
+    durability: random.Random,
+    transfers: random.Random | None,
+    varied: Variations,
+) -> tuple[Fault, ...]:
+    """Draws random faults, and those that are aimed at the program's durable actors and accounts."""
+    kinds = varied.get("kinds")
+    weights = fault_drawing.swarm_weights(kinds, groups) if kinds else fault_drawing.usual_weights(groups)
     faults = fault_drawing.draw_faults(random.Random(f"{seed}/faults"), program, weights)
-    if shape.durable and "crash" in choices.groups and not kinds and durability.random() < AIMED_SHARE:
+    if program.shape.durable and "crash" in groups and not kinds and durability.random() < AIMED_SHARE:
         faults = fault_drawing.add_aimed_crash(durability, program, faults)
     if transfers is not None and transfers.random() < AT_ACCOUNTS_SHARE:
-        faults = fault_drawing.add_faults_at_accounts(transfers, program, faults, choices.groups)
+        faults = fault_drawing.add_faults_at_accounts(transfers, program, faults, groups)
+    return faults
+
+
+def _add_varied_faults(
+    program: Program, faults: tuple[Fault, ...], groups: tuple[str, ...], latency_ms: float, varied: Variations
+) -> tuple[Fault, ...]:
     if memory := varied.get("memory"):
-        faults = fault_drawing.add_full_memory(memory, program, faults, choices.groups)
+        faults = fault_drawing.add_full_memory(memory, program, faults, groups)
     if messages := varied.get("messages"):
-        faults = fault_drawing.add_faults_at_messages(messages, faults, choices.groups)
+        faults = fault_drawing.add_faults_at_messages(messages, faults, groups)
     if spot := varied.get("spot"):
-        faults = fault_drawing.add_mass_losses(spot, program, faults, choices.groups)
-    if progress and progress.random() < AT_SAVES_SHARE:
-        faults = fault_drawing.add_fault_at_save(progress, program, faults, choices.groups, layout.latency_ms)
+        faults = fault_drawing.add_mass_losses(spot, program, faults, groups)
+    if (progress := varied.get("progress")) and progress.random() < AT_SAVES_SHARE:
+        faults = fault_drawing.add_fault_at_save(progress, program, faults, groups, latency_ms)
     if driver := varied.get("driver"):
-        faults = fault_drawing.add_driver_loss(driver, program, faults, choices.groups)
-    if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
-        layout = replace(layout, pause_ms=AFTER_DRAIN_MS + 1.0)
-    if holds := varied.get("holds"):
-        faults = fault_drawing.add_holds(holds, faults, choices.groups)
-    if hungry or any(fault.kind == FaultKind.MEMORY_FULL for fault in faults):
-        layout = replace(layout, settings={**layout.settings, "memory_monitor_period_ms": MEMORY_PERIOD_MS})
-    if permanent := varied.get("permanent"):
-        faults = fault_drawing.make_permanent(permanent, faults)
-        layout = replace(layout, spare_nodes=min(2, sum(x.permanent and x.kind.target == "node" for x in faults)))
-        program = _without_unused_scarce(program)
-    if spot:
-        layout = _with_markets(spot, layout, shape.nodes + layout.spare_nodes)
-    if shape.durable and (drill := varied.get("drill")):
-        program = with_drill(drill, program)
-        if "crash" in choices.groups and drill.random() < AT_DRILL_SHARE:
-            faults = fault_drawing.add_crash_at_drill(drill, program, faults)
-    return Scenario(seed=seed, layout=layout, faults=faults, program=program)
+        faults = fault_drawing.add_driver_loss(driver, program, faults, groups)
+    return faults
 
 
 def _with_markets(rng: random.Random, layout: Layout, nodes: int) -> Layout:
@@ -206,8 +240,7 @@ def _without_unused_scarce(program: Program) -> Program:
     return Program(replace(program.shape, scarce=""), program.steps)
 
 
-def _draw_variations(seed: int, choices: Choices) -> dict[str, random.Random]:
-    """The variations that this seed has, each with its random stream."""
+def _draw_variations(seed: int, choices: Choices) -> Variations:
     is_swarm = random.Random(f"{seed}/swarm").random() < SWARM_SHARE if choices.swarm is None else choices.swarm
     streams = {name: random.Random(f"{seed}/swarm/{name}") for name in VARIATION_SHARES}
     chosen = {name: rng.random() < VARIATION_SHARES[name] and is_swarm for name, rng in streams.items()}

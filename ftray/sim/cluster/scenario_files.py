@@ -181,39 +181,50 @@ def _value_problems(step: Step, program: Program) -> Problems:
     if isinstance(step, s.Group) and step.strategy not in (names := [each.value for each in Strategy]):
         yield ("strategy",), f"there is no strategy {step.strategy!r}{suggest_names(step.strategy, names)}"
     if isinstance(step, s.Call):
-        if not step.sizes:
-            yield ("sizes",), "'sizes' is empty: a call returns at least one value"
-        for index, size in enumerate(step.sizes):
-            yield from _outside(("sizes", index), size, SIZE_MIN, VALUE_BYTES_MAX)
-        if step.kind == "caller" and not step.handle:
-            yield ("kind",), "a 'caller' needs the 'handle' of an actor"
-        if step.kind == "pass_box" and not any(arg.ref for arg in step.args):
-            yield ("kind",), "a 'pass_box' needs a reference in 'args'"
-        if step.saves and not s.may_save(step):
-            yield ("saves",), "only a 'task_box', or a 'task', 'nested' or 'put_box' without 'actor', saves progress"
-        if step.hangs and not step.timeout_ms:
-            yield ("hangs",), "a call that hangs needs a 'timeout_ms'"
-        if step.kind == "recall" and not (step.actor and step.source):
-            yield ("kind",), "a 'recall' needs a durable 'actor', and one of its boxes as 'source'"
-        if step.checkpoint and not program.shape.checkpoints:
-            yield ("checkpoint",), "the shape has no 'checkpoints'"
+        yield from _call_problems(step, program)
     if isinstance(step, s.Queue | s.Account) and (step.where.group or step.where.place == "group"):
         yield ("where",), f"{_VARIABLES[step.defines[0][0]]} cannot be in a placement group"
     if isinstance(step, s.Account | s.Transfer):
-        for index, payment in enumerate(step.payments):
-            for name, (low, high) in _PAYMENT_RANGES.items():
-                yield from _outside(("payments", index, name), getattr(payment, name), low, high)
-            if not payment.route or any(a == b for a, b in pairwise((step.payer, *payment.route))):
-                yield ("payments", index, "route"), "a 'route' needs accounts, of which none pays itself"
+        yield from _payment_problems(step)
     if isinstance(step, s.Call | s.Actor):
         for index, arg in enumerate(step.args):
             yield from _outside(("args", index, "size"), arg.size, 0, VALUE_BYTES_MAX)
     if isinstance(step, s.Call | s.Actor | s.Queue | s.Account):
-        place = step.where.place
-        if place == "group" and not step.where.group:
-            yield ("where", "place"), "the place 'group' needs a 'group'"
-        if place in ("remote", "scarce") and not getattr(program.shape, place):
-            yield ("where", "place"), f"the shape has no {place!r} resource"
+        yield from _place_problems(step.where, program)
+
+
+def _call_problems(call: s.Call, program: Program) -> Problems:
+    if not call.sizes:
+        yield ("sizes",), "'sizes' is empty: a call returns at least one value"
+    for index, size in enumerate(call.sizes):
+        yield from _outside(("sizes", index), size, SIZE_MIN, VALUE_BYTES_MAX)
+    if call.kind == "caller" and not call.handle:
+        yield ("kind",), "a 'caller' needs the 'handle' of an actor"
+    if call.kind == "pass_box" and not any(arg.ref for arg in call.args):
+        yield ("kind",), "a 'pass_box' needs a reference in 'args'"
+    if call.saves and not s.may_save(call):
+        yield ("saves",), "only a 'task_box', or a 'task', 'nested' or 'put_box' without 'actor', saves progress"
+    if call.hangs and not call.timeout_ms:
+        yield ("hangs",), "a call that hangs needs a 'timeout_ms'"
+    if call.kind == "recall" and not (call.actor and call.source):
+        yield ("kind",), "a 'recall' needs a durable 'actor', and one of its boxes as 'source'"
+    if call.checkpoint and not program.shape.checkpoints:
+        yield ("checkpoint",), "the shape has no 'checkpoints'"
+
+
+def _payment_problems(step: s.Account | s.Transfer) -> Problems:
+    for index, payment in enumerate(step.payments):
+        for name, (low, high) in _PAYMENT_RANGES.items():
+            yield from _outside(("payments", index, name), getattr(payment, name), low, high)
+        if not payment.route or any(a == b for a, b in pairwise((step.payer, *payment.route))):
+            yield ("payments", index, "route"), "a 'route' needs accounts, of which none pays itself"
+
+
+def _place_problems(where: s.Where, program: Program) -> Problems:
+    if where.place == "group" and not where.group:
+        yield ("where", "place"), "the place 'group' needs a 'group'"
+    if where.place in ("remote", "scarce") and not getattr(program.shape, where.place):
+        yield ("where", "place"), f"the shape has no {where.place!r} resource"
 
 
 def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
@@ -225,7 +236,8 @@ def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
             uses += [(("actor",), step.actor, "a"), (("handle",), step.handle, "a")]
         uses = [each for each in uses if each[1]]
     elif isinstance(step, s.Account | s.Transfer):
-        uses += [(("target",), step.payer, "b")] * isinstance(step, s.Transfer)
+        if isinstance(step, s.Transfer):
+            uses.append((("target",), step.payer, "b"))
         uses += [(("payments", at, "route"), name, "b") for at, each in enumerate(step.payments) for name in each.route]
     elif isinstance(step, s.Enqueue):
         uses += [(("target",), step.target, "q"), (("ref",), step.ref, "r")]
@@ -245,13 +257,8 @@ def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
 
 
 def _durability_problems(step: Step, live: dict[str, Step]) -> Problems:
-    if isinstance(step, s.Call) and step.kind == "view":
-        actor = live.get(step.actor)
-        if not (isinstance(actor, s.Actor) and actor.durable) or step.args or len(step.sizes) > 1:
-            yield ("kind",), "a 'view' needs a durable 'actor', takes no 'args', and returns one value"
-    if isinstance(step, s.Call) and step.concurrency_group:
-        if not isinstance(actor := live.get(step.actor), s.Actor) or actor.style == "plain":
-            yield ("concurrency_group",), "a 'concurrency_group' needs an 'actor' whose 'style' is not 'plain'"
+    if isinstance(step, s.Call):
+        yield from _callee_problems(step, live.get(step.actor))
     if isinstance(step, s.Kill) and isinstance(live[step.target], s.Account) and not step.restart:
         yield ("target",), "an account can only be killed with 'restart'"
     if isinstance(step, s.Transfer) and step.receipts != "drop":
@@ -259,3 +266,11 @@ def _durability_problems(step: Step, live: dict[str, Step]) -> Problems:
             yield ("receipts",), "an account may wait only for accounts that were opened after it, or it could deadlock"
     if isinstance(step, s.Audit) and not any(isinstance(each, s.Account) for each in live.values()):
         yield ("do",), "an 'audit' needs an account"
+
+
+def _callee_problems(call: s.Call, actor: Step | None) -> Problems:
+    """Checks that the actor of a call is of the kind that the call needs."""
+    if call.kind == "view" and (not (isinstance(actor, s.Actor) and actor.durable) or call.args or len(call.sizes) > 1):
+        yield ("kind",), "a 'view' needs a durable 'actor', takes no 'args', and returns one value"
+    if call.concurrency_group and (not isinstance(actor, s.Actor) or actor.style == "plain"):
+        yield ("concurrency_group",), "a 'concurrency_group' needs an 'actor' whose 'style' is not 'plain'"

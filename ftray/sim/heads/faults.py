@@ -132,9 +132,7 @@ def apply(world: World, fault: Fault) -> None:
     elif kind in LAGS:
         _lag(world, fault, head)
     elif kind == "break":
-        others += [each.name for each in world.clients]
-        for name in others if fault.flag else [world.heads[fault.other].name]:
-            world.network.break_between(head.name, name)
+        _break(world, fault, head, others)
     elif kind == "compact":
         head.compact()
     elif kind == "jump":
@@ -144,6 +142,13 @@ def apply(world: World, fault: Fault) -> None:
         world.until(fault.duration_ms * 3, partial(head.set_clock, rate=1.0))
     else:
         _of_disk(world, fault, head)
+
+
+def _break(world: World, fault: Fault, head: Head, others: list[str]) -> None:
+    """Breaks a head's connections with all other heads and all clients, or with one other head."""
+    peers = [*others, *(each.name for each in world.clients)] if fault.flag else [world.heads[fault.other].name]
+    for name in peers:
+        world.network.break_between(head.name, name)
 
 
 def _stopped(world: World, head: Head, life: int) -> None:
