@@ -17,7 +17,7 @@ class Backoff:
         self.factor = factor
 
     def pause(self, earlier: int) -> float:
-        """The pause that follows so many earlier ones."""
+        """The pause that follows `earlier` previous pauses."""
         return min(self.first * self.factor ** min(earlier, 64), self.longest)
 
     def after(self, last: float) -> float:

@@ -253,7 +253,7 @@ class TaskError(UserCodeException):
             return self
 
     as_instanceof_cause = as_instance_of_cause
-    """Ray's name for it."""
+    """Ray's name for `as_instance_of_cause`."""
 
     def _ftray_parts(self, cause: Any) -> tuple[Any, ...]:
         """The function and arguments that rebuild this error with the given cause."""

@@ -99,7 +99,8 @@ class NodeDeaths:
         return None if death is None else death.at_ms
 
     def evidence(self, losses: Losses, limit: int, more: int) -> list[Loss] | None:
-        """The losses that would show the work to be fatal after so many `more` of their kind. None if none would."""
+        """The losses that would show the work to be fatal after `more` further losses of their kind. None if none
+        would."""
         if not limit or len(losses.attempts) + more < limit:
             return None
         matched = [(loss, self._death_of(loss)) for loss in losses.attempts]
@@ -152,7 +153,7 @@ def _are_similar(losses: Sequence[Loss]) -> bool:
 
 
 def trial_ms(evidence: Sequence[Loss]) -> float:
-    """An attempt that has run for so long has passed its trial."""
+    """How long an attempt must run to pass its trial."""
     return SIMILAR_FACTOR * max((loss.ran_ms for loss in evidence), default=0.0) + SIMILAR_SLACK_MS
 
 

@@ -37,7 +37,7 @@ THREAD_VARIABLES = (
     "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "VECLIB_MAXIMUM_THREADS",
     "BLIS_NUM_THREADS",
 )  # fmt: skip
-"""Numerical libraries read these once, on import."""
+"""The variables for thread counts, which numerical libraries read once, on import."""
 
 HOOKS_VARIABLE = "FTRAY_SETUP_HOOKS"
 """Functions, as "module.function" with commas between, that a worker calls before `worker_process_setup_hook`. A job
@@ -176,7 +176,7 @@ class RuntimeEnv(dict[str, Any]):
 
     @property
     def uris(self) -> list[str]:
-        """The packages that it names."""
+        """The packages that the environment names."""
         named = [*self.get("py_modules", ()), self.get("working_dir", "")]
         return [each for each in named if isinstance(each, str) and PACKAGE_URI.fullmatch(each)]
 

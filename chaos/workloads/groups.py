@@ -31,7 +31,7 @@ def square(trace: str, name: str, number: int) -> tuple[int, Any]:
 
 @ftray.remote(num_cpus=CPUS, max_restarts=-1, max_task_retries=-1)
 class Adder:
-    """Stateless, so it can restart at any time."""
+    """An actor without state, which can therefore restart at any time."""
 
     def __init__(self, trace: str, name: str) -> None:
         with traced(trace, f"{name}/constructor"):

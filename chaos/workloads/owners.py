@@ -31,7 +31,7 @@ def value(name: str, step: int, index: int) -> bytes:
 
 @ftray.remote(max_restarts=-1, max_task_retries=-1)
 class Keeper:
-    """Owns the objects that it puts."""
+    """An actor that owns the objects which it puts."""
 
     def __init__(self, trace: str, name: str) -> None:
         with traced(trace, f"{name}/{OWNER}/constructor"):

@@ -29,7 +29,7 @@ from ftray.worker.core import get_core
 AFTERMATH_MS = 500.0
 """How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""
 PAUSE_S = 0.05
-"""A program stays at each of its pauses for so long, which makes faults likelier there."""
+"""How long a program stays at each of its pauses, which makes faults likelier there."""
 CALLS = 30
 HANG_S_UNMODELLED = 180.0
 """Outages follow each other, and other drivers take CPUs."""

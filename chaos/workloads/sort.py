@@ -43,7 +43,7 @@ class Range(NamedTuple):
     last: int
     size: int
     total: int
-    """The sum of its keys, modulo 2^64."""
+    """The sum of the range's keys, modulo 2^64."""
     ordered: bool
 
 

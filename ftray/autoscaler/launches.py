@@ -108,7 +108,7 @@ class Tracked:
     since_ms: float
     """When this leader learned of the launch."""
     changed_ms: float
-    """The end of its last commit or call."""
+    """The end of the launch's last commit or call."""
     storing: bool = False
     calling: bool = False
     deleted: bool = False

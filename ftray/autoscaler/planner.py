@@ -71,7 +71,7 @@ class Bin:
     node_id: bytes = b""
     launch_id: str = ""
     stalled: bool = False
-    """The provider has queued it for so long that other types are tried first."""
+    """Whether the provider has queued the launch for so long that other types are tried first."""
 
     @classmethod
     def of(cls, node_type: NodeType, launch_id: str = "", stalled: bool = False) -> Bin:

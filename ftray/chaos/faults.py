@@ -143,10 +143,10 @@ INVOLVED = -1
 it stands for the leader."""
 
 Event = Literal["start", "pause", "run", "rerun", "fault", "transfer", "send", "receive", "save"]
-"""The program starts; it reaches the pause `step`; the call `step` starts to run; any call starts to run again, after
-the previous fault; the previous fault fires; nodes have sent each other `step` KiB of objects, and the
-last sender is involved; a process is about to send or to handle a message (see `sim/cluster/aims.py`); the call `step`
-starts to save its progress."""
+"""What sets a fault off. The values mean, in order: the program starts; it reaches the pause `step`; the call `step`
+starts to run; any call starts to run again, after the previous fault; the previous fault fires; nodes have sent each
+other `step` KiB of objects, and the last sender is involved; a process is about to send or to handle a message (see
+`sim/cluster/aims.py`); the call `step` starts to save its progress."""
 MESSAGE_EVENTS: tuple[Event, ...] = ("send", "receive")
 
 Milliseconds = Annotated[float, Meta(ge=0.0, le=600_000.0)]

@@ -39,7 +39,7 @@ class Injection:
     recovered: Recovered | None = None
     """Detects the recovery from the fault; None if the fault interrupted nothing."""
     workers: list[int] = field(default_factory=list)
-    """The workers that it killed. If none was running a task, it interrupted nothing."""
+    """The workers that the fault killed. If none was running a task, it interrupted nothing."""
     is_moot: Callable[[], bool] = lambda: False
     """Whether no recovery is to be expected after all, as for an actor that is not restarted."""
 

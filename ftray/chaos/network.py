@@ -26,7 +26,7 @@ FLAP_MS = 200.0
 SILENT_MS = 2_500.0
 """The minimum absence of a vanished machine. An earlier return would reveal the death before peers detect it."""
 SILENT_MS_MAX = 12_000.0
-"""A node's machine stays away until its tasks have started elsewhere, or for so long. Its return proves the node's
+"""The longest that a node's machine stays away while its tasks have not started elsewhere. Its return proves the node's
 death, which would hide a recovery that waits for the heartbeat timeout."""
 POLL_S = 0.1
 

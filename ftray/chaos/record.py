@@ -36,7 +36,7 @@ NOT_CHECKED = "not checked: "
 """Starts the text of an undecided check that the headline repeats, and each detail about a part that was left out."""
 
 LEFT_OUT_MAX = 8
-"""The headline names so many parts that were not checked."""
+"""The most unchecked parts that the headline names."""
 
 AFTERMATH_MS = 15_000.0
 """A fault explains its victim's death for this long after it ends, because the heads may have been down."""
@@ -74,7 +74,7 @@ class Fault(msgspec.Struct):
     number: int
     """The fault's index in `Run.faults`."""
     line: int
-    """The index of its `[[fault]]` in the suite."""
+    """The index of the fault's `[[fault]]` table in the suite."""
     kind: str
     """`kill`, `freeze` ..., see `faults.py`."""
     target: str
@@ -143,7 +143,7 @@ class Diagnosis(msgspec.Struct):
     what: str
     """What went wrong, in one line."""
     fault: str = ""
-    """The fault before it."""
+    """The fault that preceded the failure."""
     culprit: str = ""
     """The function or actor that the fault hit."""
     remedy: str = ""

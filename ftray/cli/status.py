@@ -220,7 +220,7 @@ def _counts(gcs: dict[str, Any]) -> str:
 
 
 def _nodes(nodes: list[dict[str, Any]], answers: list[dict[str, Any]], roles: dict[str, str]) -> Rows:
-    """`roles` has those of replicated heads, by endpoint."""
+    """The table of nodes. `roles` has the roles of replicated heads, by endpoint."""
     available = {each["node"]["node_id"]: each["resources"]["available"] for each in answers}
     heads = {each["node"]["node_id"] for each in answers if each["node"]["head"]}
     rows = Rows("node", "state", "role", "host", "process", "resources", "in use")

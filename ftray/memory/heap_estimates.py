@@ -83,7 +83,7 @@ class HeapEstimates:
         """The sample of each lease. It is kept until the last measurement, which follows the lease's end."""
 
     def on_grown(self, lease: Lease, size_bytes: int, killed: bool = False) -> None:
-        """The lease's worker has grown by so much, and its task still runs."""
+        """Records that the lease's worker has grown by `size_bytes`, while its task still runs."""
         task = next(iter(lease.inflight.values()), None)
         if task is None or not self._dispatcher.has_variants(task.cls):
             return

@@ -31,7 +31,7 @@ SHARED_BYTES_MIN = 16 * MIB
 """Smaller subprocesses are not checked for shared pages."""
 SHARED_KEPT_S = 0.5
 SHARED_COST = 50
-"""A count of shared pages is also kept for so many times as long as it took."""
+"""A count of shared pages is also kept for this many times as long as the counting took."""
 
 
 def process_bytes(pid: int) -> int:
@@ -169,7 +169,7 @@ class MemoryGauge:
         self.dies_whole = False
         """Whether the kernel would kill the node together with a worker that exceeds a limit."""
         self._groups: tuple[Group, ...] | None = None
-        """Looked up once; their limits may change."""
+        """The node's control groups. They are looked up once, but their limits may change."""
         self._preloaded: Collection[int] = ()
 
     def read(self, pids: Collection[int], preloaded: Collection[int] = ()) -> Usage:

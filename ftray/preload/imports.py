@@ -37,17 +37,19 @@ class Package(msgspec.Struct):
     spec: ModuleSpec | None = None
     """The package's spec; None if the package was not found, or is not hidden."""
     files: dict[str, tuple[int, ...]] = {}
-    """The stamps of its top file, and of the files that it read or looked for. A relative path stays relative."""
+    """The stamps of the package's top file, and of the files that it read or looked for. A relative path stays
+    relative."""
     folders: dict[str, frozenset[str]] = {}
     """The contents of the folders that it listed."""
     directory: str = ""
-    """The working directory, if it asked for that or used a relative path."""
+    """The working directory, if the package asked for that or used a relative path."""
     is_native: bool = False
     modules: dict[str, ModuleType] = {}
     needs: set[str] = set()
     reads: set[str] = set()
     late_reads: set[str] = set()
-    """The variables that its further submodules have read. A fresh worker may import those long after the package."""
+    """The variables that the package's further submodules have read. A fresh worker may import those long after the
+    package."""
     reads_all: bool = False
     """Whether the package may have read any variable: it is not vetted, and has native code or has looped over the
     variables."""
@@ -175,7 +177,8 @@ class LibraryFinder:
         sys.meta_path.insert(0, self)
 
     def on_variables_set(self) -> None:
-        """The worker has those of its job and environment. Later changes are made by the user's code."""
+        """Records the variables once the worker has those of its job and environment. Later changes are made by the
+        user's code."""
         self._environ = dict(os.environ)
 
     def is_importing(self) -> bool:

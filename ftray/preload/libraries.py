@@ -19,7 +19,7 @@ class Library(NamedTuple):
     """The prefixes of the variables that its native code reads, which cannot be recorded. They only tell whether a
     variable that user code sets matters. A server has all the variables of its workers."""
     builds_on: tuple[str, ...] = ()
-    """The other large libraries that it uses."""
+    """The other large libraries that this one uses."""
     is_companion: bool = False
     """Whether the library is quick to import, and so is preloaded only for workers that import a larger library too."""
 

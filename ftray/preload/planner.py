@@ -31,7 +31,7 @@ PAUSE_MS = Backoff(500.0, 600_000.0)
 HEALTHY_MS = 600_000.0
 """A process that ends after this time is replaced without a pause, as is the first that ends sooner."""
 LOADING_MS = 600_000.0
-"""A server that is importing counts as in use for so long."""
+"""How long a server that is importing counts as in use."""
 MEMORY_PAUSE_MS = 60_000.0
 PROFILES_MAX = 64
 CODES_MAX = 1_000
@@ -63,7 +63,7 @@ class Profile(NamedTuple):
     assignment: bytes
     """The encoded `WorkerAssigned` from which a worker derives all its variables and its working directory."""
     named: tuple[str, ...] = ()
-    """The modules in its environment's `preload`."""
+    """The modules in the runtime environment's `preload`."""
 
 
 class Work(NamedTuple):
@@ -74,7 +74,7 @@ class Work(NamedTuple):
     """The name of the actor's class, or of a function."""
     is_actor: bool
     named: tuple[str, ...] = ()
-    """The modules in its environment's `preload`."""
+    """The modules in the runtime environment's `preload`."""
 
 
 class Load(NamedTuple):
@@ -99,7 +99,7 @@ class Server(msgspec.Struct, eq=False):
     modules: dict[str, None] = {}
     """The modules that the process has been asked for."""
     loading: tuple[str, ...] = ()
-    """The modules of its latest `Load`."""
+    """The modules of the server's latest `Load`."""
     wanted: dict[str, None] = {}
     """The modules that the process has yet to be asked for."""
     due_ms: float = 0.0

@@ -47,9 +47,9 @@ class Step(NamedTuple):
     """What a part of the code may do."""
 
     packages: set[str]
-    """The top-level packages that it imports."""
+    """The top-level packages that the step imports."""
     variables: set[str]
-    """The variables that it sets."""
+    """The variables that the step sets."""
 
 
 class Scan:
@@ -270,8 +270,8 @@ def _is_copied(code: CodeType, steps: list[dis.Instruction], at: int) -> bool:
 
 
 def _imports(code: CodeType) -> Iterator[tuple[str, str]]:
-    """The modules that it may import, each with the folder of a relative import. What it takes from a module may be a
-    module too."""
+    """The modules that the code may import, each with the folder of a relative import. What it takes from a module may
+    be a module too."""
     if dis.opmap["IMPORT_NAME"] not in code.co_code[::2]:
         return
     steps = _operations(code)

@@ -30,7 +30,7 @@ VARIABLES: Final = {
 DEVICES_MAX: Final = 4_096
 """A larger amount is not a number of devices, and stays a plain resource."""
 _TPU_BOUNDS: Final = {1: "1,1,1", 2: "1,2,1"}
-"""The layout that a process with only so many of a host's chips must declare."""
+"""The layout that a process must declare if it has only some of a host's chips, by their number."""
 
 Assigned = dict[str, tuple[int, ...]]
 """Resource -> the numbers of a lease's devices."""

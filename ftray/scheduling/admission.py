@@ -54,7 +54,7 @@ class Crowd:
         return len(self.leases) >= BLOCKED_MIN and bool(self._config().pace_blocked_workers)
 
     def on_measured(self, sizes_bytes: Collection[int], free_bytes: int) -> None:
-        """`sizes_bytes` are those of the blocked workers."""
+        """Updates the limit from a measurement. `sizes_bytes` are the sizes of the blocked workers."""
         used_bytes = sum(sizes_bytes)
         worker_bytes = max(WORKER_BYTES_MIN, used_bytes / max(1, len(sizes_bytes)))
         self._workers_max = (used_bytes + free_bytes) / 2 / worker_bytes
@@ -127,7 +127,7 @@ class Heap:
         self._has_killed = False
 
     def expect(self, lease: Lease, size_bytes: int) -> None:
-        """The lease will need at least so much."""
+        """Records that the lease will need at least `size_bytes`."""
         self.is_known = True
         self.leases[lease.lease_id] = lease
         lease.heap_bytes = max(lease.heap_bytes, size_bytes)
@@ -189,7 +189,7 @@ class Heap:
         return any(not x.blocked and x.lease_id < shape.refused_before for x in self.leases.values())
 
     def matters(self, size_bytes: int, at_once: float) -> bool:
-        """Whether a task of this size is hungry, on a node that runs so many at once."""
+        """Whether a task of this size is hungry, on a node that runs `at_once` tasks at a time."""
         return size_bytes >= HUNGRY_BYTES_MIN and 2 * size_bytes * at_once > self.budget_bytes
 
     def report(self) -> HeapRoom | None:

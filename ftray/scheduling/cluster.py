@@ -68,7 +68,7 @@ class _Node:
 
     def __init__(self) -> None:
         self.recorded: Mapping[str, int] = _NOTHING
-        """The total in its record, which lacks the resources of placement groups."""
+        """The total in the node's record, which lacks the resources of placement groups."""
         self.total: Mapping[str, int] = _NOTHING
         self.free: Mapping[str, int] = _NOTHING
         self.labels: Mapping[str, str] = _NOTHING

@@ -42,9 +42,9 @@ class Grant(NamedTuple):
     job_id: bytes
     resources: Mapping[str, float]
     gpus: tuple[int, ...] = ()
-    """The numbers of its devices."""
+    """The numbers of the lease's devices."""
     heap_bytes: int = 0
-    """The size that it was admitted by. Such a lease is for one task."""
+    """The size of the heap with which the lease was admitted. Such a lease is for one task."""
     backfill_ms: float = 0.0
     """The longest that a backfill lease's one task is expected to take; 0 for an ordinary lease."""
 
@@ -325,7 +325,7 @@ class LeaseScheduler:
         lease.shape = new
 
     def expect_heap(self, lease_id: int, size_bytes: int) -> None:
-        """A task lease was measured to need at least so much memory. Ignores an unknown lease."""
+        """Records that a task lease was measured to need at least `size_bytes` of memory. Ignores an unknown lease."""
         if (lease := self._leases.get(lease_id)) is not None:
             self.heap.expect(lease, size_bytes)
 

@@ -22,7 +22,7 @@ class Supply(NamedTuple):
     """The state of the node on which the leases wait."""
 
     kinds: Set[str]
-    """The kinds of devices that they wait for."""
+    """The kinds of devices that the leases wait for."""
     reserved: Set[str]
     """All resources that the waiting workers were granted. They lend their CPUs."""
     available: Mapping[str, float]

@@ -112,7 +112,8 @@ class NodePolicy:
                 self.heap.forget()
 
     def on_backfill_declined(self, lease: Lease, demand: DemandClass) -> None:
-        """The next offer comes when it is half as long again."""
+        """Postpones the next offer of backfill to a class that has declined one, until an offer would be half as long
+        again."""
         demand.backfill_after_ms = self._now_ms + lease.backfill_ms / BACKFILL_SHARE / 2
 
     def on_blocked(self, lease: Lease, demand: DemandClass, awaited: Awaited, after_task: bool) -> None:

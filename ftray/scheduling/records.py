@@ -100,7 +100,7 @@ class DemandClass(msgspec.Struct, eq=False):
     """The time until which the class is offered no backfill lease, because it has declined one."""
     waiting: bool = False
     entry: int = 0
-    """The number of its entry in its shape's heap while it waits, or else 0."""
+    """The number of the class's entry in its shape's heap while it waits, or else 0."""
     reported: bool = False
     """Whether the client has been told that the class is infeasible."""
     parked: bool = False
@@ -138,7 +138,7 @@ class Lease(msgspec.Struct, eq=False):
     """The lease's GPUs."""
     since_ms: float = 0.0
     heap_bytes: int = 0
-    """The memory that it is expected to need, if that matters."""
+    """The memory that the lease is expected to need, if that matters."""
     backfill_ms: float = 0.0
     """The longest that a backfill lease's one task is expected to take; 0 for an ordinary lease."""
 

@@ -56,7 +56,8 @@ class Reservation(Struct, eq=False):
     is_urgent: bool
     has_recalled: bool = False
     patience: Patience = Patience.NOTHING_IDLES
-    """Depends on the work that it has kept from free resources since the last review."""
+    """How long the reservation may stall, which depends on the work that it has kept from free resources since the last
+    review."""
 
 
 class Reservations:

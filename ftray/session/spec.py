@@ -52,7 +52,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     object_store_bytes: int | None = None
     session_root: str | None = None
     spill_directory: str | None = None
-    """None: FTRAY_SPILL_DIRECTORY, or else the session's folder."""
+    """The folder for spilled objects. None means FTRAY_SPILL_DIRECTORY, or else the session's folder."""
     host: str | None = "127.0.0.1"
     """The listen address. None, for a joining node: the address at which the other members reach this machine."""
     advertise: str | None = None

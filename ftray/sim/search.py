@@ -16,7 +16,7 @@ LIVENESS = "liveness"
 CRASH = "crash"
 NONDETERMINISM = "nondeterminism"
 LOG_LINES = 80
-"""A report shows so many lines from the end of the event log."""
+"""A report shows this many lines from the end of the event log."""
 
 
 @dataclass(kw_only=True)

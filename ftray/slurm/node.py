@@ -50,7 +50,7 @@ class Node:
     """A node process in a Slurm job. Create it in the main thread. The node stops if this process is killed."""
 
     def __init__(self, arguments: Sequence[str], root: str, outlasts_sigterm: bool = False) -> None:
-        """`arguments` are those of `ftray`, with `start` and `--block`."""
+        """Starts the node. `arguments` are the arguments of `ftray`, with `start` and `--block`."""
         self.root = root
         tie = tied(signal.SIGINT)
 

@@ -38,7 +38,7 @@ class Requesters:
 
     def __init__(self) -> None:
         self.places: dict[bytes, int] = {}
-        """Node -> its position in the order, from 1."""
+        """The position of each node in the order, counted from 1."""
         self._order: list[bytes] = []
         self.copied: set[bytes] = set()
         """Nodes that copied the object from here outside the broadcast."""

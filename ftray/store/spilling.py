@@ -65,7 +65,7 @@ ASK_AHEAD_MS: Final = 1_000.0
 WRITERS_TIMEOUT_MS: Final = 100.0
 """How long a creation waits for unsealed objects, which can be spilled once sealed."""
 SPARE_SHARES: Final = 8
-"""One loan, or one request's pins in advance, takes at most one in so many of the spare bytes."""
+"""One loan, or one request's pins in advance, takes at most the spare bytes divided by this number."""
 AHEAD_BYTES_MAX: Final = 32 << 20
 RETRY_MS: Final = Backoff(100.0, 30_000.0)
 

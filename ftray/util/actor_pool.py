@@ -46,7 +46,7 @@ class _Slot:
 
     index: int
     actor: ActorHandle | None
-    """The actor running it; None once it is done."""
+    """The actor that runs the call; None once the call is done."""
     result: Any
     """A reference, or a list of them for a method with several results."""
     error: Exception | None

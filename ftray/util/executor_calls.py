@@ -29,7 +29,7 @@ EXECUTORS_MAX = 64
 
 _functions: OrderedDict[tuple[bytes, bytes], Callable[..., Any]] = OrderedDict()
 _initialized: OrderedDict[bytes, Callable[..., Any] | BaseException] = OrderedDict()
-"""Executor -> its initializer, once it has run here, or the exception that it raised."""
+"""Each executor's initializer, once it has run here, or the exception that it raised."""
 
 
 class InitializerFailed(Exception):

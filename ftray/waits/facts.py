@@ -45,14 +45,14 @@ class WorkFacts(Struct, omit_defaults=True):
     name: str
     reason: str
     inputs: list[Work] = []
-    """The producers of its pending arguments."""
+    """The producers of the work's pending arguments."""
     behind: Work | None = None
     """An earlier call to the same actor that lacks arguments."""
     request: Request | None = None
     worker: Process | None = None
     """The process that runs it or has it in its queue."""
     actor: Work | None = None
-    """The creation of its actor, if that has not started."""
+    """The creation of the call's actor, if that has not started."""
     group_id: bytes = b""
     """The placement group that must be placed."""
     ends_anyway: bool = False
@@ -104,7 +104,7 @@ class ProcessFacts(Struct):
     samples: list[Work] = []
     """One example of each kind of its unfinished work."""
     leased: list[tuple[bytes, str]] = []
-    """The workers that it has leased, each with the name of its first task."""
+    """The workers that the process has leased, each with the name of its first task."""
 
 
 class Holder(Struct, omit_defaults=True):

@@ -214,8 +214,8 @@ def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
 
 
 def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
-    """A driver uses its node's certificates. Raises TlsError if they are unusable, or FTRAY_TLS_DIR contradicts
-    them."""
+    """The folder of the driver's certificates, which are those of its node. Raises TlsError if they are unusable, or
+    FTRAY_TLS_DIR contradicts them."""
     folder: str = info.get("tls_dir", "")
     if own_node:
         return folder

@@ -103,7 +103,7 @@ class Operation:
     """The client, which runs one operation at a time."""
     invoked_ms: float
     completed_ms: float | None
-    """None: the outcome is unknown."""
+    """When the operation completed; None if its outcome is unknown."""
     action: str
     arguments: tuple[Value, ...] = ()
     result: Value = None

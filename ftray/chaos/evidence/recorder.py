@@ -30,7 +30,8 @@ from ftray.worker.runtime.observer import TaskObserver
 
 FILES_MAX = 1_000
 SNAPSHOTS_FIRST = 8
-"""Variables are compared after so many first calls in a process, and then whenever the number of calls has doubled."""
+"""Variables are compared after each of this many first calls in a process, and then whenever the number of calls has
+doubled."""
 WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _PICKLING = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
 _CHANGES = {

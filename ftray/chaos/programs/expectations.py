@@ -44,7 +44,7 @@ NO_MEMORY = "OutOfMemoryError"
 NO_RAYLET = "LocalRayletDiedError"
 NOT_KEPT = "KeyError"
 CRASHES_FATAL = 5
-"""A call of a durable actor may fail once so many of the actor's processes have died."""
+"""A call of a durable actor may fail once this many of the actor's processes have died."""
 
 
 class Expected(NamedTuple):

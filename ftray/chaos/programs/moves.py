@@ -239,7 +239,7 @@ class Drawer:
         return self._chance(self._odds[option])
 
     def _size(self, copies: int = 1) -> int:
-        """The size of a value of which there will be so many."""
+        """Draws the size of a value of which there will be `copies`."""
         rng = self._rng
         inline = self._shape.inline_bytes
         size_class = self._size_class()

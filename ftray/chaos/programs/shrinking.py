@@ -45,7 +45,7 @@ def shrink(
 
 
 def _chunks(count: int) -> Iterator[int]:
-    """Half of so many, a quarter, and so on down to 1."""
+    """Yields half of `count`, a quarter, and so on down to 1."""
     while count > 1:
         count = (count + 1) // 2
         yield count

@@ -181,14 +181,14 @@ class Call(_Step, frozen=True):
     concurrency_group: Literal["", "one", "two"] = ""
     """The concurrency group of a method, if the actor is not plain. The name is the group's limit."""
     saves: int = 0
-    """Each attempt of the task, or of its children, saves its progress so often, and loads it before and after."""
+    """How often each attempt of the task, or of its children, saves its progress. It loads it before and after."""
     saved_bytes: int = 0
     save_ms: int = 0
     """The time before each save."""
     saved_keys: int = 0
-    """The saves use so many keys in turn; 0 means that they have no key."""
+    """The number of keys that the saves use in turn; 0 means that they have no key."""
     saving_calls: int = 0
-    """The task is a batch of so many calls, each with its own saves; 0 means that it is no batch."""
+    """The number of calls in the task's batch, each with its own saves; 0 means that the task is not a batch."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -457,7 +457,7 @@ class Program(msgspec.Struct, frozen=True):
 
     @property
     def pauses(self) -> tuple[int, ...]:
-        """The numbers with which it calls `probe.pause`, in order."""
+        """The numbers with which the program calls `probe.pause`, in order."""
         return tuple(step.id for step in self.steps if isinstance(step, Pause))
 
     @property

@@ -64,7 +64,7 @@ class Aim(msgspec.Struct, frozen=True):
     """The time since the start of the call, if the moment is `middle`."""
 
     def described(self, moment: Moment) -> str:
-        """`moment` is when it hit: a call may end sooner than expected."""
+        """Describes the fault. `moment` is when it hit: a call may end sooner than expected."""
         call = f"call {self.call} of {self.site.name}"
         when = {
             "middle": f"while {call} ran",

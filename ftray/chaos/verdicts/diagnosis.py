@@ -49,7 +49,7 @@ class Hit(msgspec.Struct, frozen=True):
     node: bool = False
     """A whole node was hit."""
     halfway: bool = False
-    """The call that it hit had not run to its end."""
+    """Whether the call that the fault hit had not run to its end."""
 
 
 class Finding(msgspec.Struct, frozen=True):

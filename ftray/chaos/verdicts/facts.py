@@ -81,7 +81,7 @@ class Facts:
             self._by_kind.setdefault(fact.kind, {}).setdefault(fact.callee, {})[fact.what] = None
 
     def of(self, kind: Kind, callee: str = "") -> list[str]:
-        """Each `what`, in the order of first sight. Not empty if there is such a fact."""
+        """The `what` of each matching fact, in the order of first sight. Not empty if there is such a fact."""
         return list(self._by_kind.get(kind, {}).get(callee, ()))
 
     def callees(self, kind: Kind) -> list[str]:

@@ -84,7 +84,7 @@ class Observation(msgspec.Struct, frozen=True):
     """Negative for a signal."""
     output: Content = EMPTY
     errors: str = ""
-    """The end of its stderr. It is shown if the run fails."""
+    """The end of the program's stderr. It is shown if the run fails."""
     files: dict[str, Content] = {}
     duration_s: float = 0.0
     hang: tuple[str, ...] = ()

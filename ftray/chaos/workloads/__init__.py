@@ -29,7 +29,7 @@ class WorkloadInfo(NamedTuple):
     traced: bool = True
     """Whether the workload's tasks write to the trace. If not, workers record their current task (`task_marks.py`)."""
     kinds: tuple[str, ...] | None = None
-    """The fault kinds under which it can verify its results; None means all."""
+    """The fault kinds under which the workload can verify its results; None means all."""
     stem: str = ""
     """The stem of the workload's file name, if it is not `name`."""
 

@@ -82,7 +82,7 @@ def find_spec(name: str) -> ModuleSpec | None:
 _prepared: list[bool] = []
 """A flag: the list is not empty once the names that all libraries use have been added."""
 _refused: dict[str, list[str]] = {}
-"""Library -> the names that it lacks."""
+"""The names that ftray lacks, for each library that was refused."""
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ import ftray
 from ftray.ids import BUNDLE
 
 NUMBERS = re.compile(r"0x[0-9a-fA-F]+|\d+")
-"""Train ignores these when it groups its workers' errors."""
+"""Matches the numbers that Train ignores when it groups its workers' errors."""
 
 
 def do_nothing(*args: Any, **kwargs: Any) -> None:

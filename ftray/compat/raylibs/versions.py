@@ -14,7 +14,7 @@ TESTED_VERSIONS = ("2.59.0", "2.60.0", "2.61.0")
 SUPPORTED = {"tune": "tune", "train": "train", "air": "train", "data": "data", "serve": "serve", "rllib": "rllib"}
 """Library -> the extra of Ray's package that installs its dependencies."""
 UNSUPPORTED = {"llm": ("Ray's LLM library", "run the model in actors or in Serve's deployments")}
-"""Library -> its name, and an alternative."""
+"""The title of each unsupported library, and an alternative to it."""
 LIBRARIES = (*SUPPORTED, *UNSUPPORTED)
 
 

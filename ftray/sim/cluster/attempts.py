@@ -19,7 +19,7 @@ class Reruns:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._seen: dict[bytes, list[tuple[dict[bytes, TaskRecord], TaskRecord]]] = {}
-        """By task: its reruns, each with its owner's unfinished tasks."""
+        """The reruns of each task, each with its owner's unfinished tasks."""
 
     def has_ended(self, task_id: bytes) -> bool:
         """Whether a rerun of the task that was under way at the previous call has ended."""
@@ -32,7 +32,8 @@ class Reruns:
 def standing(
     cluster: SimCluster, task_id: bytes, attempt: int, worker_id: bytes, may_be_declared_dead: Callable[[Machine], bool]
 ) -> Standing:
-    """It is unknown without an owner, and with one that a successor may have replaced."""
+    """Whether an attempt still counts for its owner. That is unknown without an owner, and with one that a successor
+    may have replaced."""
     cores = [(process, core) for process, core in cluster.cores() if not core.runtime.closed]
     for process, core in cores:
         task = core.submitter.table.by_id.get(task_id)

@@ -26,7 +26,7 @@ from ftray.sim.cluster.runner import World
 from ftray.sim.search import SAFETY
 
 FOREIGN = Machine(launch_id="f0e1d2c3b4a59687", name="foreign", state=MachineState.RUNNING)
-"""It is listed, but this cluster did not launch it."""
+"""A machine that the provider lists, but that this cluster did not launch."""
 HANG_S = 600.0
 
 
@@ -57,7 +57,8 @@ class Instance:
     broken: bool = False
     """A fault has hit it."""
     late: bool = False
-    """Its launch was given up before the call took effect. It may exceed the maximum, but must not leak."""
+    """Whether the launch was abandoned before the call took effect. Such an instance may exceed the maximum, but must
+    not leak."""
 
     @property
     def state(self) -> MachineState:
@@ -181,7 +182,8 @@ class SimCloud:
         cluster = self._world.cluster
         resources = json.loads(options.get("resources", "{}"))
         host = instance.host = cluster.new_host(f"node{len(cluster.machines)}", float(options["num-cpus"]), resources)
-        host.spec.address, host.spec.labels = options["address"], json.loads(options["labels"])
+        host.spec.address = options["address"]
+        host.spec.labels = json.loads(options["labels"])
         host.spec.num_gpus = float(options["num-gpus"])
         cluster.nodes.append(host)
         host.start()

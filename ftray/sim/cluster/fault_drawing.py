@@ -39,9 +39,9 @@ PERMANENT = (
 )  # fmt: skip
 """The kinds that can last for good. Two live nodes that cannot reach each other may wait for ever."""
 CONDITIONS = (Kind.PARTIAL_WRITES, Kind.OVERLOAD, Kind.LATENCY, Kind.DISK_FULL, Kind.SLOW_DISK)
-"""These often last from the start, so that the other faults happen under them."""
+"""The kinds of fault that often last from the start, so that the other faults happen under them."""
 LOSS_SHARE = 0.35
-"""So many scenarios also lose a node when that costs most: few other faults lead to any reconstruction."""
+"""The share of scenarios that also lose a node when that costs most. Few other faults lead to any reconstruction."""
 AFTER_DRAIN_MS = 1_000.0
 AT_ACCOUNTS = {
     Kind.KILL_WORKER: 6, Kind.KILL_NODE: 4, Kind.POWER_LOSS: 1.5, Kind.PARTITION: 2, Kind.OUTAGE: 1.5, Kind.DRAIN: 2,
@@ -235,7 +235,8 @@ def add_mass_losses(
 def add_fault_at_save(
     rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str], latency_ms: float
 ) -> tuple[Fault, ...]:
-    """It hits a task while a value is on its way. A silence ends when the next attempt may have saved its own."""
+    """Adds a fault that hits a task while a saved value is on its way. A silence ends when the next attempt may have
+    saved its own."""
     weights = {kind: AT_SAVES[kind] for group in groups for kind in GROUPS[group] if kind in AT_SAVES}
     savers = [step for step in program.steps if isinstance(step, Call) and step.saves]
     if not (weights and savers):

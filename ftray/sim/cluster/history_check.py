@@ -68,7 +68,7 @@ def _about_processes(cluster: SimCluster, events: list[Row]) -> Iterator[str]:
 
 
 def _about_jobs(store: Store, events: list[Row], driver_lost: bool) -> Iterator[str]:
-    """Of the latest job, by the GCS and by the history alone."""
+    """Checks the state of the latest job, according to the GCS and according to the history alone."""
     record = next(reversed(store.jobs.values()))
     truth = FAILED if driver_lost else RUNNING
     recorded = outcomes_of_jobs(events).get(record.job_id.hex())

@@ -79,7 +79,7 @@ OUTAGES = (
     Kind.PARTITION, Kind.DISK_FULL, Kind.CORRUPT_SPILL, Kind.KILL_DRIVER_NODE,
 )  # fmt: skip
 HINDRANCES = (Kind.FREEZE_NODE, Kind.FREEZE_HEAD, Kind.OVERLOAD, Kind.OUTAGE, Kind.PARTITION)
-"""These can hide a stable node from a live one, which then puts its copies elsewhere."""
+"""The kinds of fault that can hide a stable node from a live one, which then puts its copies elsewhere."""
 
 
 class Injector:
@@ -93,13 +93,13 @@ class Injector:
         """The driver, while its program runs."""
         self.driver_lost = False
         self.faults = list(faults)
-        """Those that a message has set off have the name of its type."""
+        """The faults of the run. One that a message has set off has the name of its type."""
         self._cluster = cluster
         self._sim = cluster.sim
         self._waiting = dict(enumerate(faults))
         self._aims = Aims()
         self._sockets: dict[Fault, Endpoint] = {}
-        """For faults that a `send` has set off, the socket."""
+        """The socket of each fault that a `send` has set off."""
         self._rng = cluster.sim.stream("faults")
         self._fired: set[int] = set()
         self._sent_bytes = 0
@@ -154,7 +154,7 @@ class Injector:
             sleep(0.0)  # The fault hits first.
 
     def disarm(self) -> None:
-        """No further event makes a fault fire."""
+        """Stops all further events from firing a fault."""
         self._waiting.clear()
         self._aims.disarm()
 

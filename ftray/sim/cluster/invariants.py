@@ -26,7 +26,7 @@ from ftray.worker.core import Core
 
 
 def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
-    """At any time: an object exists at its live owner while a registered borrower holds a reference to it.
+    """Checks, at any time, that an object exists at its live owner while a registered borrower holds a reference to it.
 
     A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
     """
@@ -53,7 +53,8 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
 
 
 def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
-    """At any time: an owner has at most one successor, apart from those on nodes that are dead or cut off."""
+    """Checks, at any time, that an owner has at most one successor, apart from those on nodes that are dead or cut
+    off."""
     found: dict[bytes, Process] = {}
     for process, core in cluster.cores():
         runtime = core.runtime
@@ -64,12 +65,14 @@ def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine]
 
 
 def _has_lost_its_node(worker: Process) -> bool:
-    """Its parent, the fork server, outlives the node for as long as a frozen worker does not exit."""
+    """Whether a worker's node has died. Its parent, the fork server, outlives the node for as long as a frozen worker
+    does not exit."""
     return worker.parent is None or worker.parent.parent is None
 
 
 class Fencing:
-    """At any time: a node that was declared dead and has rejoined serves no process of its earlier incarnation."""
+    """Checks, at any time, that a node that was declared dead and has rejoined serves no process of its earlier
+    incarnation."""
 
     def __init__(self) -> None:
         self._joined: dict[Client, int] = {}
@@ -126,7 +129,7 @@ def _check_durable_calls(core: Core) -> None:
 
 
 def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int) -> Iterator[str]:
-    """When a node sends from its shared memory: the object there is pinned, so that its space cannot be reused."""
+    """Checks that an object is pinned while a node sends it from shared memory, so that its space cannot be reused."""
     for host in cluster.hosts:
         node = host.running if host.process is process else None
         if node is not None and fd == node.raylet.store.arena.fd and _is_free(node.reactor.lock):
@@ -142,7 +145,8 @@ def _is_free(lock: Any) -> bool:
 
 
 def leaks(cluster: SimCluster) -> Iterator[str]:
-    """After a program has dropped all that it held: references, pins, lineage, leases, actors, objects and files."""
+    """Finds what remains after a program has dropped all that it held: references, pins, lineage, leases, actors,
+    objects and files."""
     for process, core in cluster.cores():
         if core.runtime.generation:
             yield f"a successor, {process}"

@@ -30,11 +30,11 @@ def name_of(header: bytes) -> str:
 
 
 def watch(on_message: Callable[[Literal["send", "receive"], str, Endpoint | None], object]) -> None:
-    """From now on `on_message` is called in the thread that sends or receives, with a sender's socket. It may
+    """Calls `on_message` for each further message, in the thread that sends or receives, with a sender's socket. It may
     block."""
     flush = Link.flush
     reported_bytes: dict[Link, int] = {}
-    """Of the output that a socket has not taken yet."""
+    """How much of each link's unsent output has been reported already."""
 
     def reporting_flush(link: Link) -> None:
         if link.handshake is None:

@@ -68,7 +68,7 @@ class Host:
         """Set once the process has joined the cluster."""
         self.expects_exit = False
         self.history: list[Node] = []
-        """All of its nodes that have joined."""
+        """All nodes of this host that have joined."""
         self.on_unexpected_exit: Callable[[str], None] = lambda message: None
         self.on_built: Callable[[Node], None] = lambda node: None
         self._new_machine = new_machine
@@ -140,8 +140,9 @@ class SimCluster:
         self.on_machine: Callable[[Machine], None] = lambda machine: None
         # The memory monitor is off unless a scenario needs it, because its polls take time.
         settings = {"memory_monitor_period_ms": 0, "inline_bytes_max": shape.inline_bytes, **layout.settings}
-        self.spare_nodes, self.spare_heads = layout.spare_nodes, (layout.heads - 1) // 2
-        """How many the cluster can do without."""
+        self.spare_nodes = layout.spare_nodes
+        self.spare_heads = (layout.heads - 1) // 2
+        """How many nodes, and how many heads, the cluster can do without."""
         self.scarce = shape.scarce
         self.config = config_from({}, settings)
         self._common: dict[str, Any] = {
@@ -212,5 +213,5 @@ class SimCluster:
 
 
 def _address(number: int) -> str:
-    """From the range that is reserved for benchmarks. No packet ever leaves the simulator."""
+    """A machine's IP address, from the range that is reserved for benchmarks. No packet ever leaves the simulator."""
     return f"198.18.{number // 250}.{number % 250 + 1}"

@@ -50,7 +50,7 @@ CHECK_MS = (4.0, 1_000.0)
 """Invariants are checked this often while things happen, and less often while the cluster waits."""
 AUDIT_EVERY = 8
 SETTLE_MS = 12_000.0
-"""After this time without faults, a node that will be declared dead has been."""
+"""The time without faults after which every node that will be declared dead has been."""
 CHECKPOINT_DIR = "/checkpoints"
 INTERNAL_ERROR_EXIT = 70
 EXPECTED_ERRORS = re.compile(
@@ -131,7 +131,7 @@ class World:
         self._check_ms = CHECK_MS[0]
 
     def postpone_hang(self) -> None:
-        """Like `note_progress`, but invariants are not checked more often for it."""
+        """Postpones the detection of a hang like `note_progress`, but invariants are not checked more often for it."""
         self._progress_ms = self.sim.now_ms
 
     # --- the phases of a run ------------------------------------------------------------------------------------------
@@ -149,7 +149,7 @@ class World:
         return self.run_driver(driver, after_driver)
 
     def run_driver(self, driver: Callable[[], object], after_driver: Callable[[], None]) -> Report:
-        """The same on the cluster that `run` has started, in a new driver."""
+        """Runs a further driver on the cluster that `run` has started."""
         finished = Flag()
         may_leave = Flag()
         process = self.cluster.home.machine.spawn("driver", partial(self._drive, driver, finished, may_leave))

@@ -63,10 +63,10 @@ class Phase:
 
     units: float
     seconds: float
-    """Until its work was done."""
+    """The time until the phase's work was done."""
     per_unit: Rates
     net_per_unit: Rates
-    """Without what the idle cluster sends in the same time."""
+    """The traffic for each unit of work, without what the idle cluster sends in the same time."""
     leader_per_s: Rates
     by_type: dict[str, float]
     """Messages per unit, the most frequent first."""
@@ -83,12 +83,12 @@ class Scale:
     nodes: int
     phases: dict[str, Phase]
     nodes_used: dict[str, int]
-    """By job."""
+    """How many nodes each job has used."""
     nodes_lost: int
     declared_dead_s: float
-    """From the power loss until the last of the lost nodes was declared dead."""
+    """The time from the power loss until the last of the lost nodes was declared dead."""
     peak_memory_bytes: int
-    """Of the simulator."""
+    """The peak memory of the simulator."""
 
 
 # --- jobs: each returns the number of its units, and the node of each -------------------------------------------------

@@ -69,7 +69,7 @@ class ProgramResult(Result):
 class ProgramSearch:
     choices: Choices = field(default_factory=Choices)
     scenario: Scenario | None = None
-    """It runs instead of a drawn one. Another seed gives it other delays and another order of threads."""
+    """A scenario to run instead of a drawn one. Another seed gives it other delays and another order of threads."""
     scenario_file: str = ""
     debug: bool = False
     """The event log includes the runtime's debug messages."""

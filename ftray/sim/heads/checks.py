@@ -49,9 +49,9 @@ class Checks:
         self.undecided = 0
         self.heads: Sequence[Head] = ()
         self._announced: dict[bytes, tuple[int, str | None]] = {}
-        """By replica: the term and vote that it has announced."""
+        """The term and vote that each replica has announced."""
         self._matched: dict[tuple[bytes, bytes], tuple[int, int]] = {}
-        """By leader and peer: the term and match index last checked."""
+        """The term and match index that were last checked, by leader and peer."""
 
     def problem(self, what: str) -> None:
         self.problems.append(what)

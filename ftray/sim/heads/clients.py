@@ -37,7 +37,7 @@ JOB = b"job1"
 NODE = b"n" * 16
 DRIVER = b"d" * 16
 NEVER_FITS = {"nowhere": 1.0}
-"""No node has this resource, so these actors stay pending."""
+"""A resource that no node has, so that the actors which request it stay pending."""
 
 
 class Histories:
@@ -47,7 +47,7 @@ class Histories:
         self.table = Recorder()
         self.names = Recorder()
         self.increments: list[list[float]] = []
-        """When each was invoked and acknowledged (infinity: not yet, or never)."""
+        """When each increment was invoked and acknowledged (infinity: not yet, or never)."""
         self.counts: list[tuple[float, float, int]] = []
         """Reads: invoked, completed, count."""
         self.acknowledged: list[bytes] = []
@@ -144,7 +144,7 @@ class _Recording(Client):
         self._pause()
 
     def _give_up(self, what: str, result: Result) -> None:
-        """It may have taken effect, or not."""
+        """Records an operation that may or may not have taken effect."""
         self._failed(what, result)
         self._lose()
         self._pause()
@@ -190,7 +190,7 @@ class TableClient(_Recording):
             self._give_up(what, result)
 
     def read_all(self, done: Callable[[], None], keys: Sequence[bytes] = KEYS) -> None:
-        """At the end: reads every key."""
+        """Reads every key, at the end of a run."""
 
         def on_result(value: Value) -> None:
             self.recorder.complete(self._ticket, self.sim.now_ms, value)
@@ -307,7 +307,7 @@ class WatchClient(Client):
             self.view[item] = change.record
 
     def step(self) -> None:
-        """It only watches."""
+        """Does nothing: this client only watches."""
 
     def missed(self, state: GcsState) -> Sequence[object]:
         rows = {

@@ -122,7 +122,7 @@ class Head(Process):
         self.joining = False
         self.replica_id = b""
         self.stop_error: BaseException | None = None
-        """Why it has stopped by itself."""
+        """Why the head has stopped by itself."""
         self.stops: list[BaseException] = []
         self.resigning = False
         self.damaged = False
@@ -164,7 +164,7 @@ class Head(Process):
 
     @property
     def lost(self) -> bool:
-        """Whether it must be replaced instead of restarted."""
+        """Whether the head must be replaced instead of restarted."""
         return isinstance(self.stop_error, (ReplicaRefusedError, JournalCorruptError, ReplicaRemovedError))
 
     def empty(self) -> None:
@@ -177,7 +177,7 @@ class Head(Process):
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def failed(self, error: Exception) -> None:
-        """For the host: the replica has stopped by itself."""
+        """Records that the replica has stopped by itself. The replica's host calls it."""
         self.failure = error
 
     def after_batch(self) -> None:
@@ -219,7 +219,8 @@ class Head(Process):
     # --- what an operator does ----------------------------------------------------------------------------------------
 
     def _operate(self) -> None:
-        """On the leader: lets a joining head replace the member at its endpoint (`ftray heads replace`)."""
+        """Acts as the operator, on the leader: lets a joining head replace the member at its endpoint (`ftray heads
+        replace`)."""
         host = self.host
         reactor = self.reactor
         if host is None or reactor is None:

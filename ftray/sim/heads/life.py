@@ -66,7 +66,7 @@ class Machine(Process):
         self.client_id = b""
         self.gcs: GcsClient
         self.waits_since_ms = 0.0
-        """When it began to wait for a command's result; 0 if it is not waiting."""
+        """When the machine began to wait for a command's result; 0 if it is not waiting."""
 
     def boot(self, reactor: SimReactor) -> None:
         self.client_id = self.rng.randbytes(16)
@@ -287,7 +287,7 @@ class Driver(Machine):
         self.do(command, may_fail=True)  # its node may have died
 
     def excused(self, code: Code) -> bool:
-        """When its node has died, so has its job."""
+        """Whether an error is expected, because the driver's job has died with its node."""
         return not self.node_alive and code in (Code.ENDED, Code.OWNER_DIED, Code.SESSION_EXPIRED)
 
     def _make_actor(self) -> None:
@@ -343,7 +343,7 @@ class Driver(Machine):
                 self.mine.remove(change.key)
 
     def _finish(self) -> None:
-        """Deletes its keys, then exits gracefully or crashes."""
+        """Deletes the driver's keys, then exits gracefully or crashes."""
         for key in self.keys:
             self.do(c.KvDelete(USER, key))
         self.keys = []
@@ -464,7 +464,8 @@ class Life:
         return sum(gcs.tracked_count + len(gcs.failures) + len(gcs.endpoints) for gcs in running)
 
     def begin(self) -> None:
-        self._begin_ms, self._begin_writes = self.sim.now_ms, self._writes()
+        self._begin_ms = self.sim.now_ms
+        self._begin_writes = self._writes()
         for node in self.nodes:
             self._start(node, "nodes")
         self._start(self.quiet, "quiet clients")
@@ -510,7 +511,8 @@ class Life:
         node = self._pick_node()
         if idle and jobs and node is not None:
             worker = idle[0]
-            worker.node, worker.job_id = node, self.rng.choice(jobs)
+            worker.node = node
+            worker.job_id = self.rng.choice(jobs)
             self._start(worker, "workers")
 
     def _of_driver(self, driver: Driver) -> None:

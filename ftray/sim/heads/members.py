@@ -36,7 +36,8 @@ class Member(Process):
         super().__init__(world.sim, world.network, name)
         self.node_id = node_id
         self.spared_until_ms = 0.0
-        """Until then it is not silenced again: silences in a row could add up to a rightful death."""
+        """The time until which the member is not silenced again, because silences in a row could add up to a justified
+        death."""
         self._world = world
         self._problems = world.histories.problems
         self._rng = world.sim.stream(f"member {name}")

@@ -84,9 +84,9 @@ class SimLink:
         self.tag: Any = None
         self.incoming = False
         self.reached = False
-        """As `ftray.wire.reactor.Link.reached`."""
+        """The counterpart of `ftray.wire.reactor.Link.reached`."""
         self.refused = False
-        """As `ftray.wire.reactor.Link.refused`."""
+        """The counterpart of `ftray.wire.reactor.Link.refused`."""
         self.error: Exception | None = None
         self.closed = False
         self.out = _Out()
@@ -118,7 +118,7 @@ class SimLink:
             self.reactor.outbox.append((self, None, b""))
 
     def refuse(self) -> None:
-        """No process listens at the other end."""
+        """Fails the connection, because no process listens at the other end."""
         self.refused = True
         self.drop("cannot connect: Connection refused")
 

@@ -273,7 +273,7 @@ class Process:
 
 
 def errors_of(processes: Iterable[Process]) -> list[str]:
-    """Their unexpected exceptions, in earlier lives and in the present one."""
+    """The unexpected exceptions of these processes, in earlier lives and in the present one."""
     found = []
     for process in processes:
         found += process.errors

@@ -24,11 +24,11 @@ WATCHED_MAX = 4
 
 
 class ReaderClient(Client):
-    """Writes its own counter, and reads and watches those of all readers."""
+    """A client that writes its own counter, and reads and watches those of all readers."""
 
     def began(self) -> None:
         self.known: dict[bytes, int] = {}
-        """By table key: the newest number that this client has seen."""
+        """The newest number that this client has seen, by table key."""
         self.watched: dict[bytes, int | None] = {}
         """The last number from its watch, for the keys watched now."""
         self._mine = f"{self.who}".encode()

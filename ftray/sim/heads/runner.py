@@ -79,7 +79,8 @@ def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Ou
         stuck = world.run() or _stalled_write(world)
     except Exception as error:
         stuck = ""
-        kind, message = CRASH, f"{type(error).__name__}: {error}"
+        kind = CRASH
+        message = f"{type(error).__name__}: {error}"
     if world.problems:
         kind = SAFETY
         message = "\n".join(world.problems[:5])

@@ -259,7 +259,7 @@ class EpollSet(Description):
 
 
 class Epoll:
-    """As `select.epoll`."""
+    """A simulated `select.epoll`."""
 
     def __init__(self) -> None:
         self._process = running.thread.process
@@ -302,7 +302,7 @@ class Epoll:
 
 
 class Poll:
-    """As `select.poll`."""
+    """A simulated `select.poll`."""
 
     def __init__(self) -> None:
         self._masks: dict[int, int] = {}

@@ -118,7 +118,7 @@ class Disk:
         self.crash_in_sync: bool | None = None
         """The machine dies in the next sync; True: after the data was durable."""
         self.kill_in_sync = False
-        """Only the process dies; its successor may read writes that are not durable."""
+        """Whether a crash in a sync kills only the process. Its successor may read writes that are not durable."""
         self.syncs = 0
 
     def draw_sync_ms(self) -> float:
@@ -281,7 +281,7 @@ class SimFiles:
         self.disk.names.pop(str(path), None)
 
     def make_directory(self, path: Path, fsync: bool) -> None:
-        """There is only one, and it is there."""
+        """Does nothing: there is only one directory, and it always exists."""
 
     def sync_directory(self, path: Path) -> None:
         self._alive()

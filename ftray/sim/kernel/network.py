@@ -41,7 +41,8 @@ class _Stream:
     def __init__(self, sender: Endpoint) -> None:
         self.sender = sender
         self.segments: deque[tuple[float, bytes | int]] = deque()
-        """When each arrives if the path is whole: data, or the code that ends the stream."""
+        """The segments in flight, each with its arrival time if the path is intact. A segment is data, or the code that
+        ends the stream."""
         self.last_due_ms = self.resume_ms = self.held_until_ms = 0.0
         self.broken_since_ms: float | None = None
 
@@ -172,7 +173,8 @@ class Network:
             return
         server = listener.accept_from(client)
         self.on_connection(client.machine, target)
-        self._streams[client], self._streams[server] = _Stream(client), _Stream(server)
+        self._streams[client] = _Stream(client)
+        self._streams[server] = _Stream(server)
         for hold in self._holds:
             self._hold(self._streams[client], hold)
             self._hold(self._streams[server], hold)

@@ -41,10 +41,10 @@ FIRST_FD = 10_000
 """Lower numbers, apart from 0 to 2, are real descriptors: those of shared memory."""
 FORK_MS = (1.0, 6.0)
 EXIT_MS = (0.05, 2.0)
-"""From the end of a process until its descriptors are closed."""
+"""The range of the time from the end of a process until its descriptors are closed."""
 WAKE_MS = 0.08
 MEMORY_BYTES = 1 << 40
-"""So large that every store fits."""
+"""The memory of a machine, which is so large that every store fits."""
 
 
 class Machine:
@@ -72,7 +72,7 @@ class Machine:
         """Sockets by path or port."""
         self.ports = itertools.count(32_768)
         self.processes: dict[int, Process] = {}
-        """By pid, until they are reaped."""
+        """The machine's processes by pid, until they are reaped."""
         self.on_exit: Callable[[Process], None] = lambda process: None
         self.on_stderr: Callable[[Process, bytes], None] = lambda process, data: None
         self.on_sendfile: Callable[[Process, int, int, int], None] = lambda process, fd, offset, count: None
@@ -122,7 +122,7 @@ class Process:
         self.heap_bytes = 0
         """Private memory beyond the machine's `process_bytes`, which a simulated task may set."""
         self.status: int | None = None
-        """None until its descriptors are closed."""
+        """The exit status; None until the process's descriptors are closed."""
         self.threads: WaitQueue = {}
         self.children: dict[int, Process] = {}
         self.child_waiters: WaitQueue = {}
@@ -179,7 +179,7 @@ class Process:
         return WAKE_MIN_MS + draw * self.machine.wake_ms
 
     def freeze(self) -> None:
-        """As SIGSTOP: its sockets still accept connections and data."""
+        """Stops the process as SIGSTOP does: its sockets still accept connections and data."""
         self.stops += 1
 
     def thaw(self) -> None:

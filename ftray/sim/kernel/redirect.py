@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def redirect_libraries(scheduler: Scheduler) -> None:
-    """Call it once, after `system.bind`."""
+    """Makes libraries use the simulated kernel. Call it once, after `system.bind`."""
     clock = system.monotonic
     _replace(time, monotonic=clock, perf_counter=clock, time=system.wall_time, sleep=system.sleep)
     _replace(
@@ -106,7 +106,8 @@ def _refuse_real_thread(*args: object, **kwargs: object) -> None:
 
 
 def _load_state(process: Process) -> None:
-    """Each process has its own copies of classes that are pickled by value, and its own idle threads of trio."""
+    """Switches the libraries to a process's state. Each process has its own copies of classes that are pickled by
+    value, and its own idle threads of trio."""
     if not process.library_state:
         process.library_state = weakref.WeakKeyDictionary(), weakref.WeakValueDictionary(), {}
     by_class, by_id, idle_threads = process.library_state

@@ -29,10 +29,12 @@ WaitQueue = dict["KernelThread", None]
 _SavedLocals = list[tuple[dict[str, Any], dict[str, Any]]]
 
 WAKE_MIN_MS = 0.002
-LATE_WAKE_SHARE, LATE_WAKE_FACTOR = 0.02, 25.0
-"""A few wakeups take much longer than the others, as when another program has the CPU."""
-SPINS_MAX, SPIN_MS = 64, 0.05
-"""A thread that polls so often without blocking is descheduled for so long, or time would stand still."""
+LATE_WAKE_SHARE = 0.02
+"""The share of wakeups that take much longer than the others, as when another program has the CPU."""
+LATE_WAKE_FACTOR = 25.0
+SPINS_MAX = 64
+"""A thread that polls this often without blocking is descheduled for `SPIN_MS`, or time would stand still."""
+SPIN_MS = 0.05
 _NO_HOOKS = (None, None)
 
 
@@ -137,7 +139,8 @@ class KernelThread:
 
 
 def _swap_task(loop: Any, task: Any) -> Any:
-    """From Python 3.14 on, asyncio keeps the running task per thread, and no longer per loop."""
+    """Sets the running asyncio task, and returns the previous one. From Python 3.14 on, asyncio keeps the running task
+    per thread, and no longer per loop."""
     tasks: Any = asyncio.tasks
     return tasks._swap_current_task(loop, task) if sys.version_info >= (3, 14) else None
 
@@ -210,7 +213,7 @@ def sleep(seconds: float) -> None:
 
 
 def hold_gil(seconds: float) -> None:
-    """As native code that keeps the GIL: no other thread of the process runs meanwhile."""
+    """Takes time as native code that keeps the GIL does: no other thread of the process runs meanwhile."""
     process = running.thread.process
     process.freeze()
     process.scheduler.sim.later(seconds * 1000.0, process.thaw)

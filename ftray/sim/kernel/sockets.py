@@ -32,8 +32,9 @@ STALL_MS = (0.01, 3.0)
 TRACED_BYTES = 512
 Passed = tuple[Description | int, ...]
 """Descriptors in a message: simulated files, or real descriptors."""
-FIN, RESET = 0, errno.ECONNRESET
-"""What ends a stream, in place of data."""
+FIN = 0
+RESET = errno.ECONNRESET
+"""The codes that end a stream, in place of data."""
 
 
 class Endpoint(Description):
@@ -172,7 +173,7 @@ class Endpoint(Description):
             _discard(self.inbox.popleft()[1])
 
     def accept_from(self, client: Endpoint) -> Endpoint:
-        """On a listening socket: makes the server's end of a connection."""
+        """Makes the server's end of a connection to this listening socket."""
         assert self.backlog is not None
         server = Endpoint(self.machine, self.family, self.kind)
         server.address = self.address if self.family == socket.AF_UNIX else (self.machine.address, self.address[1])
@@ -189,7 +190,7 @@ def _discard(passed: Passed) -> None:
 
 
 class Socket:
-    """As `socket.socket`, for IPv4 and unix sockets. Datagram sockets can only look up a route."""
+    """A simulated `socket.socket`, for IPv4 and unix sockets. Datagram sockets can only look up a route."""
 
     def __init__(
         self, family: int = socket.AF_INET, type: int = socket.SOCK_STREAM, proto: int = 0, fileno: int | None = None
@@ -370,7 +371,7 @@ def socketpair(family: int = socket.AF_UNIX, type: int = socket.SOCK_STREAM) -> 
 
 
 def send_fds(sock: Socket, buffers: Sequence[bytes], fds: Sequence[int]) -> int:
-    """As `socket.send_fds`."""
+    """The simulated `socket.send_fds`."""
     end = sock._open()
     end.await_events(POLLOUT, sock._timeout_s)
     if end.write_closed:

@@ -249,14 +249,16 @@ def _find(pid: int) -> Process:
 
 
 def _machine_memory() -> tuple[int, int]:
-    """Only a fault fills it, so that the oracle knows when a kill is allowed."""
+    """The used and the total memory of the machine. Only a fault fills it, so that the oracle knows when a kill is
+    allowed."""
     machine = _process().machine
     heaps = min(sum(each.heap_bytes for each in machine.alive()), MEMORY_BYTES * 3 // 4)
     return MEMORY_BYTES if machine.is_memory_full() else heaps, MEMORY_BYTES
 
 
 def _read_kernel_file(path: str) -> str | None:
-    """There are no control groups, and no statistics but the memory of processes."""
+    """Reads a simulated file of the kernel. There are no control groups, and no statistics but the memory of
+    processes."""
     machine = _process().machine
     pid = path.removeprefix("/proc/").removesuffix("/statm")
     found = machine.processes.get(int(pid)) if pid.isdigit() else None

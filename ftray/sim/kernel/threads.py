@@ -34,7 +34,7 @@ class Flag:
 
 
 class Lock:
-    """As `threading.Lock`."""
+    """A simulated `threading.Lock`."""
 
     __slots__ = ("__weakref__", "_count", "_owner", "_waiters")
     preempts = True
@@ -79,7 +79,7 @@ class Lock:
 
 
 class RLock(Lock):
-    """As `threading.RLock`."""
+    """A simulated `threading.RLock`."""
 
     __slots__ = ()
 
@@ -113,7 +113,7 @@ class RLock(Lock):
 
 
 class Thread:
-    """As `threading.Thread`. A process does not wait for its threads when its main thread ends."""
+    """A simulated `threading.Thread`. A process does not wait for its threads when its main thread ends."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class Thread:
 
 
 class Timer(Thread):
-    """As `threading.Timer`."""
+    """A simulated `threading.Timer`."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class Timer(Thread):
 
 
 class Local:
-    """As `threading.local`, without support for subclasses that define `__init__`."""
+    """A simulated `threading.local`, without support for subclasses that define `__init__`."""
 
     __slots__ = ("_values",)
 

@@ -17,7 +17,8 @@ from ftray.sim.scheduling.record import Work
 
 
 class _Latch:
-    """Opens after so many arrivals. Like a folder of marker files, it is shared without the runtime's knowledge."""
+    """A latch that opens after a given number of arrivals. Like a folder of marker files, it is shared without the
+    runtime's knowledge."""
 
     def __init__(self, count: int) -> None:
         self._missing = count

@@ -26,7 +26,7 @@ from ftray.sim.scheduling.record import Work
 
 HEAP_BYTES = 4_000 * MIB
 BLOCKS_PER_READER = 5
-"""A pipeline's store holds so many blocks for each CPU of the cluster, and for one further consumer."""
+"""A pipeline's store holds this many blocks for each CPU of the cluster, and for one further consumer."""
 
 # --- heaps ------------------------------------------------------------------------------------------------------------
 
@@ -154,7 +154,8 @@ def wait_loop(rng: Random) -> Program:
 
 
 def _pipeline(rng: Random, source: Callable[[Owner, Work, int], Iterable[tuple[Future, ...]]]) -> Program:
-    """`source` submits so many loads, and gives the arguments of each reader. Readers are tasks, or one actor."""
+    """Draws a pipeline. `source` submits a given number of loads, and gives the arguments of each reader. Readers are
+    tasks, or one actor."""
     cluster, count = draw_small_stores(rng)
     load = _draw_load(rng)
     has_actor = rng.random() < 0.35

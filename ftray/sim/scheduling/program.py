@@ -59,7 +59,7 @@ def varied(rng: Random, work: Work, count: int) -> list[Work]:
 
 
 def backlog(rng: Random, work: Work, cpus: int, length_ms: float) -> list[Work]:
-    """Enough tasks to keep so many CPUs busy for so long."""
+    """Enough tasks to keep `cpus` CPUs busy for `length_ms`."""
     return varied(rng, work, round(cpus * length_ms / work.duration_ms))
 
 

@@ -50,7 +50,7 @@ class Work:
     function: str
     duration_ms: float = 0.0
     stored_bytes: int = 0
-    """The size of its result in the object store; 0 if the result is inlined."""
+    """The size of the work's result in the object store; 0 if the result is inlined."""
     heap_bytes: int = 0
     cpus: int = 1
     priority: int = 0

@@ -33,7 +33,7 @@ DELAY_SETTINGS = (
 )
 """The timers that may cause a delay, but never another result."""
 PATIENCE_TIMERS = 4
-"""A run with scaled timers may be silent for so many times its longest one."""
+"""A run with scaled timers may be silent for this many times its longest timer."""
 
 
 def scaled_timers(factor: float) -> dict[str, int]:

@@ -13,7 +13,7 @@ from ftray.sim.scheduling.record import Record, Request, Wait, seconds
 from ftray.sim.scheduling.timeline import counted, moment
 
 SHARE_WINDOW_TASKS = 4
-"""Shares are judged only over a time in which a CPU runs at least so many tasks."""
+"""Shares are judged only over a time in which a CPU runs at least this many tasks."""
 
 
 def starved_requests(record: Record) -> Iterator[str]:

@@ -21,7 +21,7 @@ RECALL_MS = 2 * _DEFAULTS.recall_after_ms + MESSAGES_MS
 NODE_TICK_MS = 50.0
 """A node reviews waiting demand this often."""
 RESERVE_MS = 200.0
-"""A node may let a request wait so long before it reserves CPUs or recalls busy leases for it."""
+"""A node may let a request wait this long before it reserves CPUs or recalls busy leases for it."""
 STALL_MS = float(_DEFAULTS.stall_after_ms)
 """The period of the stall detector."""
 STUCK_MS = 3_000.0

@@ -33,7 +33,7 @@ class Program:
     path: str = ""
     module: str = ""
     function: bytes = b""
-    """Pickled, with its arguments."""
+    """The pickled function, with its arguments."""
     arguments: tuple[str, ...] = ()
     folder: str
     """Where the program was started. Its files are the program's inputs."""
@@ -49,7 +49,7 @@ class Program:
     libraries: tuple[str, ...] = ()
     """The libraries that the program is known to need."""
     asserts: bool = False
-    """The function checks its own results."""
+    """Whether the function checks its own results."""
 
 
 @dataclass(frozen=True)

@@ -45,7 +45,7 @@ RECURRENCES_MIN = 2
 EXPLAINED_MAX = 3
 """The most distinct failures that are shrunk and reported."""
 ENDLESS_MAX = 3
-"""The search ends after so many runs that had to be stopped, because each takes many seconds."""
+"""The search ends after this many runs that had to be stopped, because each takes many seconds."""
 STEPS_FACTOR = 20
 STEPS_EXTRA = 50_000
 """A run under faults may take `STEPS_FACTOR` times the steps of an undisturbed run, and this many more."""

@@ -36,7 +36,7 @@ class FailedSeed:
 
     seed: int
     only: tuple[int, ...]
-    """The numbers of those faults."""
+    """The numbers of the faults that cause the failure."""
     kind: str
     """"hang", "error", "output" or "file"."""
     message: str

@@ -49,7 +49,7 @@ WATCH_MAX = 256
 """Number of tasks submitted between two polls for results."""
 NOTE = "in the Dask task "
 RECHUNK_THRESHOLD = 64
-"""Dask rechunks in one pass up to so many pieces for each block. A piece costs little here, and a pass may spill."""
+"""Dask rechunks in one pass up to this many pieces for each block. A piece costs little here, and a pass may spill."""
 
 
 def ftray_dask_get(

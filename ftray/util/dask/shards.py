@@ -75,11 +75,11 @@ class ShuffleStep:
     stores: dict[Hashable, StoreAccess] = field(default_factory=dict)
 
     def inputs(self) -> list[Shard]:
-        """The shards that it takes, in the order that `open` expects."""
+        """The shards that the task takes, in the order that `open` expects."""
         return [shard for access in self.stores.values() for shard in access.inputs]
 
     def outputs(self, task: Hashable) -> list[Shard]:
-        """The shards that it returns, in the order of `close`."""
+        """The shards that the task returns, in the order of `close`."""
         return [Shard(task, key, number) for key, each in self.stores.items() for number in range(len(each.buckets))]
 
     def open(self, shards: Iterable[Chunks]) -> dict[Hashable, MemoryStore]:

@@ -72,7 +72,7 @@ class Batch:
     solo: bool = False
     """Whether the batch must be its worker's only batch."""
     expected_us: float = 0.0
-    """The estimated duration when it was sent."""
+    """The estimated duration when the batch was sent."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,8 @@ class tqdm(_Bar):  # type: ignore[misc]
         super().__init__(*args, **{name: value for name, value in options.items() if value is not None})
 
     def __bool__(self) -> bool:
-        """Ray Data tests whether it has a bar. tqdm's own answer depends on the total, and raises without one."""
+        """Always true, because Ray Data tests whether it has a bar. tqdm's own answer depends on the total, and
+        raises without one."""
         return True
 
     def display(self, msg: str | None = None, pos: int | None = None) -> bool:

@@ -35,9 +35,9 @@ class Call:
     """Among the calls of its function, in the order of their first starts."""
     runs: int = 0
     answered: bool = False
-    """Its owner has had a result, so a further run reconstructs that."""
+    """Whether the call's owner has had a result, so that a further run reconstructs that."""
     has_effects: bool = False
-    """It has changed files, or called an actor."""
+    """Whether the call has changed files, or called an actor."""
     process: Process | None = None
     started_ms: float = 0.0
     writes: int = 0

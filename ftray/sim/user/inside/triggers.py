@@ -37,7 +37,7 @@ from ftray.tasks.records import TaskRecord
 DRAIN_DEADLINE = 5
 """Selects the injector's longest deadline."""
 GROUP_SIZE_STEP = 8
-"""Its multiples select the injector's sizes of groups, all with the longest notice."""
+"""The number whose multiples select the injector's sizes of groups, all with the longest notice."""
 WHAT_HAPPENS = {
     Kind.KILL_WORKER: "a worker on {node} died", Kind.KILL_NODE: "{node} died", Kind.POWER_LOSS: "{node} lost power",
     Kind.DRAIN: "{node} was drained", Kind.FREEZE_WORKER: "a worker on {node} froze for {seconds:.1f} s",
@@ -95,7 +95,7 @@ class FaultTriggers:
         self._actors: dict[bytes, Process] = {}
         """Where each has last run a call."""
         self._deaths: Counter[bytes] = Counter()
-        """Of each actor, by faults."""
+        """How often faults have killed each actor."""
 
     # --- aiming -------------------------------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from ftray.sim.user.inside import stand_ins
 
 READINGS_PER_TURN = 1_000
 STEP_MS = ((100_000, 1.0), (READINGS_PER_TURN, 0.01), (0, 0.001))
-"""How long a reading takes, after so many without a wait."""
+"""How long a reading of the clock takes, by the number of readings since the last wait."""
 PIDS_PER_MACHINE = 10_000
 PID_OFFSET = 10_000_000
 """Puts what `os.getpid` returns above Linux's limit, so that native code never takes it for a real process."""
