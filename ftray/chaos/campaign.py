@@ -173,6 +173,6 @@ class Campaign:
                     fault.load = round(self._load.mean(made.at_ms, found[0]), 2)
                     self._notify("recovery", number)
             felt = made.recovered is None or fault.recovery_ms is not None or self._skip(made) or made.is_moot()
-            patience_ms = RECOVERY_MS_MAX_UNTRACED if made.workers and not self._context.traced else RECOVERY_MS_MAX
-            if fault.until_ms is not None and (felt or now - made.at_ms > patience_ms):
+            wait_max_ms = RECOVERY_MS_MAX_UNTRACED if made.workers and not self._context.traced else RECOVERY_MS_MAX
+            if fault.until_ms is not None and (felt or now - made.at_ms > wait_max_ms):
                 del self._active[number]

@@ -20,7 +20,7 @@ import click
 
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, yes_option
-from ftray.cli.job_access import confirmed, details_of, impatient, last_known, open_jobs
+from ftray.cli.job_access import confirmed, details_of, last_known, open_jobs, without_leader_wait
 from ftray.cli.listing import show_rows
 from ftray.cli.options import (
     Amount,
@@ -306,7 +306,7 @@ def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
 @click.argument("job_id")
 def logs(connect: Callable[[], JobSubmissionClient], job_id: str, follow: bool) -> Answer:
     """Show a job's output."""
-    client = connect() if follow else impatient(connect())
+    client = connect() if follow else without_leader_wait(connect())
     return {"logs": _follow(client, job_id) if follow else _output([client.get_job_logs(job_id)])}
 
 
@@ -389,4 +389,4 @@ def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
 def delete(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
     """Delete a finished job and its logs."""
     client = confirmed(connect(), f"Delete the job {job_id!r} and its logs")
-    return {"deleted": impatient(client).delete_job(job_id), "submission_id": job_id}
+    return {"deleted": without_leader_wait(client).delete_job(job_id), "submission_id": job_id}

@@ -99,15 +99,15 @@ def open_jobs(connect: Callable[[], JobSubmissionClient], destroys: str = "") ->
 
     options = click.get_current_context().params
     if names_dashboards(options["address"] or ""):
-        client = impatient(connect())
+        client = without_leader_wait(connect())
         yield _AtDashboard(confirmed(client, destroys) if destroys else client)
     else:
         with find.connect(options["session_root"], options["address"], destroys) as connection:
             yield _AtHeads(connection)
 
 
-def impatient(client: JobSubmissionClient) -> JobSubmissionClient:
-    """A short command does not wait a minute for heads that had no leader when it began."""
+def without_leader_wait(client: JobSubmissionClient) -> JobSubmissionClient:
+    """Keeps a short command from waiting a minute for heads that had no leader when it began."""
     if client.transport.no_leader:
         client.transport.stop_waiting()
     return client

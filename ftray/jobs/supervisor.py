@@ -126,7 +126,9 @@ class _Supervision:
             self._runtime.flush()
         while self._actor is None or self._actor.state is not ActorState.ALIVE:
             self._wait(None)
-        job = self._patiently(lambda: self._table.stored(submission.submission_id) or self._table.claim(submission))
+        job = self._retry_until_leader(
+            lambda: self._table.stored(submission.submission_id) or self._table.claim(submission)
+        )
         if job is None or job.submission.supervisor != submission.supervisor or job.outcome is not None:
             return
         if job.stop_requested or not job.may_start:
@@ -135,9 +137,9 @@ class _Supervision:
             os._exit(1)  # The next incarnation has a higher number.
         else:
             outcome = self._attempt(job)
-        self._patiently(partial(self._table.finish, submission, outcome))
+        self._retry_until_leader(partial(self._table.finish, submission, outcome))
 
-    def _patiently(self, call: Callable[[], T]) -> T:
+    def _retry_until_leader(self, call: Callable[[], T]) -> T:
         """Repeats an idempotent request until the GCS has a leader."""
         while True:
             self._connection.suggest_heads(tuple(self._gcs.endpoints))
@@ -170,7 +172,7 @@ class _Supervision:
         copies: list[NodeRecord] = []
         name = job.log_name(self._incarnation)
         writer = OutputWriter(self._connection, name, self._runtime.raylet_endpoint, copies, self._on_copy_lost)
-        attempt = self._patiently(partial(self._record_attempt, None, copies))
+        attempt = self._retry_until_leader(partial(self._record_attempt, None, copies))
         if job.attempts:
             note = f"\n[ftray: restart {len(job.attempts)} of the job, because {records.loss_of(self._actor)}]\n"
             writer.write(note.encode())
@@ -215,13 +217,13 @@ class _Supervision:
             os._exit(1)
         if writer.tail:
             tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)
-            self._patiently(
+            self._retry_until_leader(
                 partial(self._connection.kv_put, JOB_LOG_TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail))
             )
         return outcome_of(exit_code, stopped, writer.tail)
 
     def _resumes(self) -> bool:
-        job = self._patiently(partial(self._table.stored, self._submission.submission_id))
+        job = self._retry_until_leader(partial(self._table.stored, self._submission.submission_id))
         return job is not None and job.resumes(self._incarnation)
 
     def _variables(self) -> dict[str, str]:
@@ -272,7 +274,7 @@ class _Supervision:
             _abandon()
 
     def _exit_if_replaced(self) -> None:
-        actor = self._patiently(partial(self._connection.read, Table.ACTORS, self._submission.supervisor))
+        actor = self._retry_until_leader(partial(self._connection.read, Table.ACTORS, self._submission.supervisor))
         if actor is None or actor.incarnation != self._incarnation:
             _abandon()
 

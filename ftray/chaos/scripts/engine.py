@@ -205,7 +205,7 @@ class ScriptEngine(Engine):
             ends_ms = [now_ms if each.until_ms is None else self._zero_ms + each.until_ms for each in faults]
             since_ms = max(since_ms, self._progress_ms, *ends_ms)
             longest_s = max(each.duration_s for each in self._judge.references)
-            limit_s = workload.hang_s or self._patience_s(longest_s)
+            limit_s = workload.hang_s or self._hang_timeout_s(longest_s)
         if now_ms - since_ms > limit_s * 1000 or (
             self._repeating and now_ms - driver.begin_ms > 4000 * workload.round_s
         ):
@@ -221,8 +221,8 @@ class ScriptEngine(Engine):
             if driver.process.poll() is None:
                 driver.give_up([*lines, "If it only needs longer, raise --timeout."])
 
-    def _patience_s(self, longest_s: float) -> float:
-        """A suite's faults, such as a vanished machine, can take long to be noticed."""
+    def _hang_timeout_s(self, longest_s: float) -> float:
+        """When a run counts as hung. A suite's faults, such as a vanished machine, can take long to be noticed."""
         return self._converge_s + HANG_FACTOR * longest_s
 
     def _learn(self, context: FaultContext, triggers: Sequence[Trigger] = ()) -> Observation:
@@ -408,7 +408,7 @@ class AimedEngine(ScriptEngine):
             cluster.wait_for_nodes()
             yield cluster
 
-    def _patience_s(self, longest_s: float) -> float:
+    def _hang_timeout_s(self, longest_s: float) -> float:
         return HANG_S + HANG_FACTOR * longest_s
 
     def _await(self, context: FaultContext, driver: ScriptDriver, meanwhile: Callable[[], None]) -> Round:

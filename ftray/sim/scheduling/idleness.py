@@ -4,11 +4,11 @@ Role: pure. It replays the record, and measures how long each request was held w
 - A larger request waits, for which the CPU may be reserved.
 - Its owner is suspended, or some process got stuck a moment ago.
 - Its heap does not fit into the node's memory.
-- Its result would add to a store that is short, or it would join a crowd of blocked workers. Neither counts for a task
+- Its result would add to a store that is short, or it would add to many blocked workers. Neither counts for a task
   that is *needed*: a `get` waits for it alone, or an idle actor needs it for its next call.
 
-A scheduler cannot know which call of a function will be large or will block. So beside large heaps or a crowd, it may
-take one period of the stall detector to find out.
+A scheduler cannot know which call of a function will be large or will block. So beside large heaps or many blocked
+workers, it may take one period of the stall detector to find out.
 """
 
 from __future__ import annotations
@@ -135,7 +135,11 @@ class _Replay:
         full_bytes = tolerances.HEAP_FULL_SHARE * self._record.heap_bytes
         if work.heap_bytes and level.heap_bytes + work.heap_bytes > full_bytes:
             return False
-        return demand.is_needed or work.function not in self._blocking or level.blocked_workers < tolerances.CROWD
+        return (
+            demand.is_needed
+            or work.function not in self._blocking
+            or level.blocked_workers < tolerances.BLOCKED_WORKERS_PRESSURE
+        )
 
     def _adds_to_short_store(self, demand: _Demand) -> bool:
         """Any node's store counts, since the result may be read there."""
@@ -145,6 +149,8 @@ class _Replay:
         return fullest_bytes + demand.work.stored_bytes >= tolerances.SHORT_SHARE * self._record.store_bytes
 
     def _tolerance_ms(self, demand: _Demand) -> float:
-        is_crowded = any(level.blocked_workers >= tolerances.CROWD for level in self._levels.values())
-        is_uncertain = is_crowded or demand.work.function in self._hungry
+        has_many_blocked = any(
+            level.blocked_workers >= tolerances.BLOCKED_WORKERS_PRESSURE for level in self._levels.values()
+        )
+        is_uncertain = has_many_blocked or demand.work.function in self._hungry
         return tolerances.handover_ms(self._record) + (tolerances.STALL_MS if is_uncertain else 0.0)

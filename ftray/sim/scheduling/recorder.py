@@ -24,12 +24,12 @@ number."""
 
 
 class Recorder:
-    """A run hangs if no task starts or ends for `patience_ms` longer than the simulator usually allows."""
+    """A run hangs if no task starts or ends for `extra_timeout_ms` longer than the simulator usually allows."""
 
-    def __init__(self, world: World, record: Record, patience_ms: float) -> None:
+    def __init__(self, world: World, record: Record, extra_timeout_ms: float) -> None:
         self.record = record
         self._world = world
-        self._patience_ms = patience_ms
+        self._extra_timeout_ms = extra_timeout_ms
         self._hosts = {host.name: host for host in world.cluster.hosts}
         self._began_ms = world.sim.now_ms
         self._event_ms = 0.0
@@ -122,7 +122,7 @@ class Recorder:
     def _tick(self) -> None:
         self._sample()
         quiet_ms = self.now_ms - self._event_ms
-        if quiet_ms <= self._patience_ms:
+        if quiet_ms <= self._extra_timeout_ms:
             self._world.postpone_hang()
         self._timer = self._world.sim.later(max(SAMPLE_MS, quiet_ms / QUIET_SAMPLES), self._tick)
 

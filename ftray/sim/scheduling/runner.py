@@ -32,7 +32,7 @@ DELAY_SETTINGS = (
     "stall_after_ms",
 )
 """The timers that may cause a delay, but never another result."""
-PATIENCE_TIMERS = 4
+SILENT_TIMERS_MAX = 4
 """A run with scaled timers may be silent for this many times its longest timer."""
 
 
@@ -62,10 +62,10 @@ def _run(program: Program, seed: int, settings: Mapping[str, int]) -> Report:
     world = World(seed, Layout(preemption=0.0, settings={**memory, **settings}), shape, (), logging.INFO)
     cpus = {host.name: int(host.spec.num_cpus or 0) for host in world.cluster.hosts}
     record = Record(cpus, cluster.store_bytes, cluster.heap_bytes)
-    patience_ms = PATIENCE_TIMERS * max(settings.get(name, 1_000) for name in DELAY_SETTINGS)
+    extra_timeout_ms = SILENT_TIMERS_MAX * max(settings.get(name, 1_000) for name in DELAY_SETTINGS)
 
     def drive() -> None:
-        recorder = Recorder(world, record, patience_ms)
+        recorder = Recorder(world, record, extra_timeout_ms)
         record_with(recorder)
         (name, script), *others = program.jobs.items()
         ends = [_start_job(world, *other) for other in others]

@@ -33,7 +33,7 @@ SHORT_SHARE = 0.5
 """Below this share of a store or of a node's memory, there is no pressure."""
 HEAP_FULL_SHARE = 0.75
 """A task may be held if its heap would fill a node's memory beyond this share. The rest is the estimate's margin."""
-CROWD = 8
+BLOCKED_WORKERS_PRESSURE = 8
 """The number of blocked workers on a node that counts as a shortage of processes."""
 SLOWDOWN_MAX = 1.05
 """What the soft limits may cost without pressure."""
@@ -61,6 +61,6 @@ def first_pressure_ms(record: Record) -> float:
     result_bytes = max((request.work.stored_bytes for request in record.requests), default=0)
     for level in record.levels:
         with_result = level._replace(store_bytes=level.store_bytes + result_bytes)
-        if is_memory_short(record, with_result) or level.blocked_workers >= CROWD:
+        if is_memory_short(record, with_result) or level.blocked_workers >= BLOCKED_WORKERS_PRESSURE:
             return level.time_ms
     return NEVER
