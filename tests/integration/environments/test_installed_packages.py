@@ -291,6 +291,7 @@ def test_a_stuck_installer_delays_nothing_else_and_is_stopped(index: Index, clus
 
 @slow
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.cold_starts
 def test_installation_starts_at_init_and_ends_with_the_node(index: Index, signum: int) -> None:
     name = f"heldeager{signum:d}"
     index.release.clear()
