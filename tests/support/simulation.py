@@ -113,6 +113,21 @@ class SimulatedCluster:
         self.nodes.remove(host)
         return host.process.status
 
+    def collect_crashes(self):
+        """Returns a list that receives the crashes and logged errors of nodes and workers, which would fail the test.
+        A driver that fails or hangs still does. `del cluster.world.fail` ends this."""
+        crashes = []
+        fail = self.world.fail
+
+        def collect(kind, message, signature=""):
+            if kind == CRASH and "/driver[" not in message.partition("\n")[0]:
+                crashes.append(message)
+            else:
+                fail(kind, message, signature)
+
+        self.world.fail = collect
+        return crashes
+
     def process(self, node_id, pid):
         """The process of that pid on a node, or None once it has been reaped."""
         (host,) = (each for each in self.world.cluster.hosts if id_of(each) == node_id)

@@ -180,9 +180,8 @@ def test_a_replaced_incarnation_answers_no_read_after_a_write_to_its_successor(c
 @simulated(nodes=1, settings={"verify_read_only": 1})
 def test_a_read_only_method_that_writes_is_reported_once_with_the_attribute(cluster):
     actor = table(cluster)
-    errors = []
     get(actor.__ftray_call__.remote(lambda _: None))
-    cluster.world.fail = lambda kind, text, *_: errors.append(text)
+    errors = cluster.collect_crashes()
     get([actor.read.remote(), actor.count_hit.remote(), actor.count_hit.remote()])
     del cluster.world.fail
     (error,) = errors

@@ -28,14 +28,7 @@ def break_on_next_tidy(host):
     groups.tidy = once
 
 
-def expect_errors(cluster):
-    """The messages of the failures that the simulator would report."""
-    failures = []
-    cluster.world.fail = lambda kind, message, signature="": failures.append(message)
-    return failures
-
-
-def test_the_simulator_reports_one_with_its_traceback():
+def test_the_simulator_reports_an_internal_error_with_its_traceback():
     def driver(world):
         break_on_next_tidy(world.cluster.nodes[0])
         time.sleep(5)
@@ -44,9 +37,9 @@ def test_the_simulator_reports_one_with_its_traceback():
     assert report.kind == CRASH and "ZeroDivisionError" in report.message and "in bug" in report.message
 
 
-@simulated(nodes=1, heads=3)
+@simulated(nodes=1, heads=3, driver_on_head=False)
 def test_of_three_broken_heads_only_one_exits(cluster):
-    failures = expect_errors(cluster)
+    failures = cluster.collect_crashes()
     heads = cluster.world.cluster.heads
     for head in heads:
         break_on_next_tidy(head)
@@ -60,8 +53,8 @@ def test_of_three_broken_heads_only_one_exits(cluster):
 
 
 @simulated(nodes=1)
-def test_a_query_and_a_turn_of_the_gcs_fail_alone(cluster):
-    failures = expect_errors(cluster)
+def test_an_internal_error_in_a_query_or_in_the_gcs_does_not_stop_the_node(cluster):
+    failures = cluster.collect_crashes()
     head = cluster.world.cluster.heads[0]
     raylet = head.node.raylet
     serving = head.node.hosting.server.serving
