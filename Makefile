@@ -191,7 +191,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv .venv-external $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -209,6 +209,8 @@ COMPILE := -m compileall -q ftray chaos
 # pip would use one core, and also compile the packages' own tests, which are a third of their code. Like pip, this ignores files
 # that do not compile.
 COMPILE_PACKAGES := -m compileall -qq -j 0 -x '/site-packages/.*/tests/'
+# These run only tests, which compile the few modules that they import. CI makes the second one.
+TEST_ONLY_VENVS := $(CONDA_VENV) .venv-external
 
 # Installs what .ci/lock/$(1).txt lists, each file checked against its hash, and this tree. Some packages come as source, and
 # pip installs for a moment what builds them: these constraints hold for that too (newer versions of pip know the second name).
@@ -221,7 +223,7 @@ define install_locked
 	@said=$$($(VENV)/bin/python -m pip --disable-pip-version-check check) || { echo "$$said" >&2; \
 	    echo ".ci/lock does not have what pyproject.toml asks for: run 'make lock LOCK_ARGS='" >&2; exit 1; }
 	@$(VENV)/bin/python $(COMPILE)
-	@$(VENV)/bin/python $(COMPILE_PACKAGES) $(VENV)/lib || true
+	@$(if $(filter $(VENV),$(TEST_ONLY_VENVS)),,$(VENV)/bin/python $(COMPILE_PACKAGES) $(VENV)/lib || true)
 endef
 
 # The stamps are older than these files after a change to them, and the installation is then done again.
