@@ -19,6 +19,8 @@ NO_SLICES, MAY_SLICE, SLICED, NOT_SLICED = range(4)
 """Whether a task's returns may be slices of a container (`store/containers.py`); once it has run, whether they were.
 The container is an extra return, after all others."""
 SLICES_MIN = 8
+_COMMON_PUSH_FIELDS = 5
+"""The number of fields of an `UntimedPush` from `name` on."""
 
 
 class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
@@ -56,16 +58,19 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """The option `_labels` of the task, or of the called actor. Workers do not get the labels."""
 
     @cached_property
-    def push_type(self) -> "type[UntimedPush]":
-        """The shortest encoding of a `PushTask` that has all of `push_fields`."""
-        return PushTask if self.timeout_s else UntimedPush
-
-    @cached_property
     def push_fields(self) -> tuple[Any, ...]:
         """The fields of a `PushTask` from `name` on, which carry the options that the worker needs."""
         kept = 0
-        fields = (self.name, self.ahead_max, self.max_calls, kept, self.place)
-        return (*fields, True) if self.timeout_s else fields
+        common = (self.name, self.ahead_max, self.max_calls, kept, self.place)
+        timed = self.timeout_s > 0
+        resources = None
+        rare = (timed, resources, NO_SLICES)
+        return (*common, *rare) if any(rare) else common
+
+    @cached_property
+    def push_type(self) -> "type[UntimedPush]":
+        """The shortest encoding of a `PushTask` that has all of `push_fields`."""
+        return UntimedPush if len(self.push_fields) == _COMMON_PUSH_FIELDS else PushTask
 
 
 class UntimedPush(Message, tag=2):

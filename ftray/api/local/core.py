@@ -131,7 +131,7 @@ class LocalCore(Core):
                 "processes": [],
                 "ended": [],
             }
-        raise FtrayError(f"there is no node to ask for {what!r}: ftray.init(local_mode=True) runs all in this process")
+        raise FtrayError(f"there is no node to ask for {what!r}: with local_mode=True, everything runs in this process")
 
     def _available(self, total: Mapping[str, float]) -> dict[str, float]:
         actors: Iterable[ActorRecord] = self.gcs.state.store.actors.values()
