@@ -59,18 +59,20 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
 
     @cached_property
     def push_fields(self) -> tuple[Any, ...]:
-        """The fields of a `PushTask` from `name` on, which carry the options that the worker needs."""
+        """The fields of a `PushTask` from `name` on, which carry the worker's options; empty if none is set."""
         kept = 0
         common = (self.name, self.ahead_max, self.max_calls, kept, self.place)
         timed = self.timeout_s > 0
         resources = None
         rare = (timed, resources, NO_SLICES)
-        return (*common, *rare) if any(rare) else common
+        if any(rare):
+            return (*common, *rare)
+        return common if any(common) else ()
 
     @cached_property
     def push_type(self) -> "type[UntimedPush]":
         """The shortest encoding of a `PushTask` that has all of `push_fields`."""
-        return UntimedPush if len(self.push_fields) == _COMMON_PUSH_FIELDS else PushTask
+        return PushTask if len(self.push_fields) > _COMMON_PUSH_FIELDS else UntimedPush
 
 
 class UntimedPush(Message, tag=2):

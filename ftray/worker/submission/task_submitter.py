@@ -33,7 +33,7 @@ from ftray.wire.messages import (
     encode,
 )
 from ftray.wire.reactor import Handler, Link
-from ftray.wire.task_messages import PauseOutput
+from ftray.wire.task_messages import PauseOutput, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
@@ -138,12 +138,12 @@ class TaskSubmitter:
         entries = runtime.entries
         task_id = task.task_id
         if not (task.deps or task.slices):
-            options = task.options
-            header = encode(
-                options.push_type(
-                    task_id, task.function.function_id, task.num_returns, 0, len(payload), (), *options.push_fields
-                )
-            )
+            function_id = task.function.function_id
+            if fields := task.options.push_fields:
+                push = task.options.push_type(task_id, function_id, task.num_returns, 0, len(payload), (), *fields)
+            else:  # A call without unpacking takes 0.2 us less.
+                push = UntimedPush(task_id, function_id, task.num_returns, 0, len(payload))
+            header = encode(push)
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
         else:
             task.args = payload
