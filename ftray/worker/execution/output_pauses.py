@@ -1,4 +1,4 @@
-"""Pauses an actor or a generator whose owner has no use for more results yet (`tasks/backpressure.py`).
+"""Pauses an actor or a generator whose owner has no use for more results yet (`tasks/source_pauses.py`).
 
 Role: shell, in workers. A pause ends by itself unless the owner renews it. An actor pauses between two calls, and only
 while all that it has to do comes from that owner. So calls keep their order, and no other caller waits.
