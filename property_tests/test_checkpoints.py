@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ftray.checkpoints import formats
 from ftray.checkpoints.fingerprint import Fingerprinter
 from ftray.checkpoints.formats import FormatError, LogReader
-from ftray.checkpoints.keys import name_in, replace_ticket, ticket_of
+from ftray.checkpoints.keys import name_in, ticket_of, ticket_offset, with_ticket
 from ftray.checkpoints.spilling_map import SpillingMap
 from fuzz import stored
 
@@ -93,7 +93,8 @@ def test_fingerprints_are_equal_exactly_for_indistinguishable_values(found):
 def test_a_ticket_is_replaced_in_pickled_arguments(placeholder, name):
     old = ticket_of(placeholder, stores=False)
     new = ticket_of(name, stores=True)
-    assert pickle.loads(replace_ticket(pickle.dumps(("a", 7, old), 5), old, new)) == ("a", 7, new)
+    payload = pickle.dumps(("a", 7, old), 5)
+    assert pickle.loads(with_ticket(payload, ticket_offset(payload, old), new)) == ("a", 7, new)
     assert (name_in(old), name_in(new)) == (placeholder, name)
 
 

@@ -24,7 +24,7 @@ from ftray.checkpoints.fingerprint import combine
 from ftray.checkpoints.formats import Large, Record
 from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import HashRemotely, Identities, Identity
-from ftray.checkpoints.keys import Scope, replace_ticket, ticket_of
+from ftray.checkpoints.keys import Scope, ticket_of, ticket_offset, with_ticket
 from ftray.checkpoints.requests import Address, Job, Requests
 from ftray.checkpoints.spares import Spares
 from ftray.checkpoints.store import CheckpointStore
@@ -188,6 +188,12 @@ class CheckpointedCalls:
             if why := next(each for each in identities if isinstance(each, str)):
                 self.warn(function.name, "arguments", why)
             return
+        offset = ticket_offset(call.payload, call.ticket)
+        if offset is None:
+            self.warn(
+                function.name, "arguments", "an argument contains the random number that ftray chose for the call"
+            )
+            return
         try:
             if numbered is None:
                 name, call.number = call.scope.number_call(function.key.label, call.arguments, *hashes)
@@ -197,7 +203,7 @@ class CheckpointedCalls:
             self.warn(function.name, "write", str(error))
             return
         call.identities, call.key = identities, combine(name, function.key.code)
-        call.payload = replace_ticket(call.payload, call.ticket, ticket_of(name, stores=True))
+        call.payload = with_ticket(call.payload, offset, ticket_of(name, stores=True))
 
     def _look_up(self, call: Call, identities: list[Identity]) -> None:
         if call.scope.actor and self._is_deferred(call) and all(isinstance(each, bytes) for each in identities):

@@ -13,6 +13,8 @@ from mmap import mmap
 from cloudpickle import cloudpickle
 
 from ftray.checkpoints.fingerprint import class_name, find_by_name
+from ftray.checkpoints.opcodes import opcodes_among
+from ftray.serialization.codec import pickle_start
 
 _TEXT_OF_32 = b"\x8c\x20"
 _ID = re.compile(_TEXT_OF_32 + b"([0-9a-f]{32})")
@@ -49,10 +51,16 @@ def current_ids(names: Mapping[str, str], used: Iterable[type]) -> dict[str, str
 
 
 def replace_ids(payload: bytearray | mmap, ids: Mapping[str, str]) -> None:
+    """Replaces the ids of classes in a serialized value. Data that contains one, such as a nested pickle, is kept."""
+    replacements = {}
     for old, new in ids.items():
-        before = _TEXT_OF_32 + old.encode()
-        after = _TEXT_OF_32 + new.encode()
-        at = payload.find(before, 0) if len(before) == len(after) else -1
-        while at >= 0:
-            payload[at : at + len(before)] = after
-            at = payload.find(before, at + len(before))
+        if old == new or len(old) != len(new):
+            continue
+        pickled = _TEXT_OF_32 + old.encode()
+        offset = payload.find(pickled, 0)
+        while offset >= 0:
+            replacements[offset] = _TEXT_OF_32 + new.encode()
+            offset = payload.find(pickled, offset + 1)
+    if replacements:
+        for offset in opcodes_among(payload, pickle_start(payload), replacements):
+            payload[offset : offset + len(replacements[offset])] = replacements[offset]

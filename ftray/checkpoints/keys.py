@@ -5,13 +5,18 @@ its arguments, and the number of equal calls before it in that scope. It is also
 so a retried task finds its children's checkpoints, and two tasks never share one. The *key* of a checkpoint adds the
 code to the name: changing a task keeps the checkpoints of its children.
 
-A worker gets the name as a *ticket*, an extra last argument. That is an integer of fixed size, so it can be replaced in
-arguments that are already pickled. A negative ticket means that the result is not stored.
+A worker gets the name as a *ticket*, an extra last argument. A negative ticket means that the result is not stored. A
+call is named only when its inputs are known, after its arguments were pickled. So it is pickled with a random
+placeholder of the same size, whose place is then overwritten.
+
+Rejected: pickling the arguments after the call is named (the program may have changed them by then); a ticket outside
+of the pickle (workers of the previous release, and stored calls, have it among the arguments).
 """
 
 from __future__ import annotations
 
 import marshal
+import pickle
 from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import Any
@@ -24,6 +29,7 @@ NO_SCOPE = 0
 SKETCH_ITEMS_MAX = 16
 _NAME_BITS = 128
 _TICKET_BYTES = 17
+_TICKET_OPCODE = pickle.LONG1 + bytes((_TICKET_BYTES,))
 _LEADING_BIT = 1 << (_NAME_BITS + 1)
 
 
@@ -87,7 +93,22 @@ def name_in(ticket: int) -> bytes:
     return (abs(ticket) ^ _LEADING_BIT).to_bytes(_NAME_BITS // 8, "little")
 
 
-def replace_ticket(payload: bytes, old: int, new: int) -> bytes:
-    """Replaces a ticket that occurs nowhere else in the pickled arguments."""
-    before = old.to_bytes(_TICKET_BYTES, "little", signed=True)
-    return payload.replace(before, new.to_bytes(_TICKET_BYTES, "little", signed=True))
+def ticket_offset(payload: bytes, placeholder: int) -> int | None:
+    """Where the ticket is in arguments that were pickled with this placeholder.
+
+    The ticket is certainly among them, so a sole match is the ticket and none of the user's data. With several matches
+    that is unknown, and the result is None.
+    """
+    pickled = _pickled(placeholder)
+    offset = payload.find(pickled)
+    return offset if offset >= 0 and payload.find(pickled, offset + 1) < 0 else None
+
+
+def with_ticket(payload: bytes, offset: int, ticket: int) -> bytes:
+    """The pickled arguments with another ticket at its `ticket_offset`."""
+    pickled = _pickled(ticket)
+    return b"".join((payload[:offset], pickled, payload[offset + len(pickled) :]))
+
+
+def _pickled(ticket: int) -> bytes:
+    return _TICKET_OPCODE + ticket.to_bytes(_TICKET_BYTES, "little", signed=True)
