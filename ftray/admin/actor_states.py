@@ -49,10 +49,10 @@ def find_durable(connection: ClusterConnection, actor: str) -> ActorRecord:
 
 class States(NamedTuple):
     entries: dict[bytes, list[bytes]]
-    """By actor. Empty if it has saved none yet."""
+    """Each actor's snapshot and log entries. They are empty if it has saved nothing yet."""
     errors: dict[bytes, str]
     simultaneous: bool
-    """They are what a power cut at one moment could have left."""
+    """The states are what a power cut at one moment could have left."""
 
 
 def read_actor_state(connection: ClusterConnection, actor_id: bytes) -> list[bytes]:

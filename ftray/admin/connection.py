@@ -98,7 +98,7 @@ class ClusterConnection:
         self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin", tls_dir=tls_dir)
         self._gcs = GcsClient(self._reactor, address.heads, system.urandom(16))
         self.kept_links: KeptLinks | None = None
-        """For a client that queries all nodes again and again."""
+        """Set by a client that queries all nodes again and again."""
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
@@ -194,12 +194,12 @@ class ClusterConnection:
             raise FtrayError("the cluster is still starting: try again")
         return bytes(msgspec.msgpack.decode(record.value)[0])
 
-    def why_unreachable(self, patience_s: float) -> str:
+    def why_unreachable(self, wait_s: float) -> str:
         """Why no connection to any head could be made in this time; empty if one was, or may still be."""
         outcomes: list[Any] = []
         with self._reactor.lock:
             handle = self._gcs.read(Table.KV, kv_key(CLUSTER, b"id"), outcomes.append, cached=True)
-        self.wait(lambda: bool(outcomes or self._gcs.served_by) or self._refusal() is not None, patience_s)
+        self.wait(lambda: bool(outcomes or self._gcs.served_by) or self._refusal() is not None, wait_s)
         with self._reactor.lock:
             self._gcs.cancel_read(handle)
             failures = {each: self._gcs.failures.get(each, "") for each in self._gcs.endpoints}
@@ -253,11 +253,11 @@ class ClusterConnection:
             with self._reactor.lock:
                 raise self._refusal() or GcsUnavailableError(why or str(self._gcs.unavailable()))
 
-    def why_no_leader(self, patience_s: float = 0.0) -> str:
+    def why_no_leader(self, wait_s: float = 0.0) -> str:
         """The cause and remedy if a head answers, but none that leads; else empty. A connection that was idle needs
-        some patience to find a new leader."""
-        if patience_s:
-            self.wait(lambda: self._gcs.connected or not self._gcs.served_by, patience_s)
+        `wait_s` to find a new leader."""
+        if wait_s:
+            self.wait(lambda: self._gcs.connected or not self._gcs.served_by, wait_s)
         with self._reactor.lock:
             if self._gcs.connected or not self._gcs.served_by:
                 return ""

@@ -77,7 +77,7 @@ class Transport:
 
     @property
     def server(self) -> Server:
-        """The one that responded last."""
+        """The server that responded last."""
         return self._servers[0]
 
     def stop_waiting(self) -> None:
@@ -86,7 +86,7 @@ class Transport:
 
     @property
     def url(self) -> str:
-        """That of the server that responded last."""
+        """The URL of the server that responded last."""
         return self._servers[0].url
 
     def json(self, method: str, path: str, **options: Any) -> Any:

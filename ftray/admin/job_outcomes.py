@@ -23,7 +23,8 @@ Row = dict[str, Any]
 
 
 def status_of(record: JobRecord | None, recorded: Row) -> str:
-    """Of a driver. `recorded` is its part of the history, which may be empty; the GCS forgets the `record` first."""
+    """The status of a driver's job. `recorded` is its part of the history, which may be empty; the GCS forgets the
+    `record` first."""
     if record is not None and record.state is JobState.RUNNING:
         return RUNNING
     if record is not None and was_stopped(record):

@@ -83,7 +83,7 @@ class Driver(msgspec.Struct, frozen=True):
     pid: int
     incarnation: int
     resumable: bool = False
-    """It has a checkpoint directory."""
+    """The job has a checkpoint directory."""
 
 
 class Outcome(msgspec.Struct, frozen=True):

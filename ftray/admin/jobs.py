@@ -62,7 +62,7 @@ class JobTable:
         return [records.details_of(*self._settled(job)) for job in self._scan()]
 
     def details(self) -> list[dict[str, Any]]:
-        """The same, followed by the drivers that were not submitted. Each has its `cost`."""
+        """The submitted jobs, followed by the drivers that were not submitted. Each has its `cost`."""
         rows = self.submissions()
         submitted = {job_id for row in rows for job_id in row["job_ids"]}
         drivers: dict[bytes, JobRecord] = self._connection.read_all(Table.JOBS)
@@ -198,7 +198,7 @@ class JobTable:
         return [key for key, node in nodes.items() if node.state is NodeState.ALIVE and HEAD_RESOURCE in node.resources]
 
     def live(self, node_ids: Sequence[bytes]) -> list[NodeRecord]:
-        """Those of the nodes that are alive."""
+        """The records of the live nodes among these."""
         nodes = (self._connection.read(Table.NODES, node_id, cached=True) for node_id in node_ids)
         return [node for node in nodes if node is not None and node.state is NodeState.ALIVE]
 

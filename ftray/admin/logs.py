@@ -286,5 +286,5 @@ def _no_copy(node: NodeRecord, what: str = "logs") -> LogNotFoundError:
 
 
 def _not_found(what: str, unanswered: list[dict[str, str]]) -> FtrayError:
-    """Its absence is certain only if all nodes have answered."""
+    """The error for a missing log, whose absence is certain only if all nodes have answered."""
     return (FtrayError if unanswered else LogNotFoundError)("; ".join([what, *map(describe_unanswered, unanswered)]))

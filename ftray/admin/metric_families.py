@@ -75,7 +75,7 @@ class Family:
 class Families:
     def __init__(self) -> None:
         self._by_name: dict[str, Family] = {}
-        """By each name that a family's samples take."""
+        """The families, by each name that their samples take."""
         self._sealed: set[str] = set()
         self.all: list[Family] = []
 

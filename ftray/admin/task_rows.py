@@ -90,7 +90,8 @@ def _order(row: TaskRow) -> tuple[int, int]:
 
 
 def sort_keys(node: NodeTasks) -> list[list[tuple[int, int]]]:
-    """Of each list that a node cuts at the query's limit: its failed and finished tasks, and each owner's others."""
+    """The sort keys of each list that a node cuts at the query's limit: its failed and finished tasks, and each owner's
+    others."""
     ended = ([row for row in node.rows if (row.state == FAILED) is failed] for failed in (True, False))
     return [list(map(_order, rows)) for rows in (*ended, *(x.answer.rows for x in node.processes if x.answer)) if rows]
 

@@ -54,7 +54,8 @@ class Bookkeeper:
             self._service.request(operation, arguments, reply)
 
     def _find_profile(self, function: str, reply: Reply) -> None:
-        """As it was when the job began: None if the function had no checkpoints, and empty if it had no profile."""
+        """Replies with the function's profile from when the job began: None if it had no checkpoints, and empty if it
+        had no profile."""
 
         def found(content: bytes | None) -> None:
             reply(self._profiles.setdefault(function, content or b""))

@@ -52,12 +52,12 @@ class Summary(NamedTuple):
     imports: tuple[Import, ...]
     strings: frozenset[str]
     names: frozenset[str]
-    """Of globals and attributes."""
+    """The names of the globals and attributes that the code uses."""
     globals: tuple[Use, ...]
     variables: tuple[Use, ...]
-    """Of locals and of the closure."""
+    """The uses of locals and of the closure's variables."""
     imported: tuple[tuple[int, Use], ...]
-    """What it uses of the modules that it imports: the leading dots, and a chain that starts with a module."""
+    """What the code uses of the modules that it imports: the leading dots, and a chain that starts with a module."""
 
 
 _summaries: weakref.WeakKeyDictionary[CodeType, Summary] = weakref.WeakKeyDictionary()
@@ -127,7 +127,7 @@ def _summarize(code: CodeType) -> Summary:
 
 
 def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
-    """Of globals, and of other variables."""
+    """The uses of globals, and those of other variables."""
     of_globals: list[Use] = []
     of_variables: list[Use] = []
     for index, step in enumerate(steps):
@@ -160,7 +160,7 @@ def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
 
 
 def _passes_key(steps: list[dis.Instruction]) -> bool:
-    """Whether they call something with a string, and at most a constant after it."""
+    """Whether these instructions call something with a string, and at most a constant after it."""
     constants = len(list(takewhile(lambda step: step.opname in ("LOAD_CONST", "LOAD_SMALL_INT"), steps)))
     if not 0 < constants < len(steps) or type(steps[0].argval) is not str:
         return False

@@ -54,7 +54,7 @@ class Key(NamedTuple):
     """A function's part in the keys of its calls."""
 
     label: bytes
-    """Its part of a call's name."""
+    """The function's part of a call's name."""
     code: bytes
 
 
@@ -78,7 +78,7 @@ class History(NamedTuple):
     """What the directory knew of a function when the job began."""
 
     earlier: bool
-    """It had checkpoints."""
+    """The function had checkpoints."""
     why_missing: str
     profile: Record | None
     """To be stored with its first result, unless it is there already."""
@@ -102,7 +102,7 @@ class Call:
     payload: bytes = field(init=False)
     number: bytes = field(init=False)
     first_arguments: bytes | None = field(init=False)
-    """As the first release has hashed them; set if the function has a `first_key`."""
+    """The hash of the arguments as the first release computed it; set if the function has a `first_key`."""
 
 
 class CheckpointedCalls:
@@ -243,8 +243,8 @@ class CheckpointedCalls:
             function.verdicts.request(record.evidence, partial(self._on_record, call, record))
 
     def _look_up_first(self, call: Call, first: Key) -> None:
-        """Under the key of the first release. A result that is found there keeps that key as its identity, by which the
-        calls after it are found."""
+        """Looks a call up under the key of the first release. A result that is found there keeps that key as its
+        identity, by which the calls after it are found."""
         hashed = [object_id for object_id in call.inputs if object_id in self._identities.by_content]
 
         def found(key: bytes, record: Record | None) -> None:

@@ -49,7 +49,7 @@ class Commits:
         self._thread = start_thread("ftray-checkpoint-commits", self._run)
 
     def commit(self, function: str, key: bytes, record: Record, reply: Callable[[bytes], None]) -> None:
-        """Under the runtime's lock, as is the call of `reply`."""
+        """Queues a record for writing. Call it under the runtime's lock; `reply` is called under that lock too."""
         waits = not (self._outages.is_slow(Activity.WRITE_LOGS) or self._store.directory.is_stalled())
         self._writer.add(function, key, record, bounded=self._outages.error(Activity.WRITE_LOGS) is not None)
         self._count += 1

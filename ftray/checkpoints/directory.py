@@ -101,7 +101,7 @@ class Directory:
             self._sequence = max(self._sequence, formats.sequence_of(name))
 
     def new_log_name(self, function: str) -> str:
-        """It is newer than every log that this job has seen or named."""
+        """A name that is newer than that of every log that this job has seen or named."""
         now_s = system.wall_time()
         with self._lock:
             sequence = self._sequence = formats.next_sequence(self._sequence, now_s)

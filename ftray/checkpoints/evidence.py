@@ -62,12 +62,13 @@ class Evidence(msgspec.Struct, omit_defaults=True):
     attributes: list[str] = []
     modules: list[str] = []
     paths: dict[str, str] = {}
-    """Of modules and packages, for code that extends `sys.path` itself. Relative, if inside the working directory."""
+    """The paths of modules and packages, for code that extends `sys.path` itself. Relative, if inside the working
+    directory."""
     by_path: list[str] = []
     """The modules that an import would not have found there."""
     variables: list[str] = []
     assigned: list[str] = []
-    """Those of them that another task has set in the worker. They count as they are, not as it has received them."""
+    """The ones among `variables` that another task has set in the worker. They count with their present values."""
     state: list[tuple[str, str]] = []
     """The globals that other tasks set. They count by their values in the worker."""
     scanned: list[str] | None = None
@@ -81,7 +82,7 @@ class Evidence(msgspec.Struct, omit_defaults=True):
     facts: dict[str, bytes] = {}
     """Hashes, by words that name their subjects in messages."""
     doubt: str = ""
-    """Why it matches nothing."""
+    """Why this evidence matches nothing."""
 
 
 class Surroundings(msgspec.Struct):

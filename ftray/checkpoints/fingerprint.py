@@ -261,7 +261,7 @@ class Fingerprinter:
     # --- code ---------------------------------------------------------------------------------------------------------
 
     def _function(self, function: FunctionType) -> list[bytes]:
-        """Without its docstring and annotations."""
+        """Encodes a function without its docstring and annotations."""
         code = function.__code__
         variables = function.__globals__
         module = str(variables.get("__name__"))

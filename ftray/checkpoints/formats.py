@@ -29,7 +29,7 @@ AUXILIARY_PREFIX = bytes(4)
 FRAME_BYTES_MAX = 256 << 20
 READ_BYTES = 1 << 20
 GROWING = -1
-"""In the title of a log that its job appends to."""
+"""The marker in the title of a log that its job still appends to."""
 SEQUENCE_MAX = (1 << 64) - 1
 
 _FRAME_MAGIC = b"\xf7REC"
@@ -81,7 +81,7 @@ class Record(msgspec.Struct, array_like=True):
 
 
 Frame = tuple[int, bytes, bytes]
-"""Its offset, its key, and the whole frame."""
+"""A frame's offset, its key, and all its bytes."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -40,7 +40,7 @@ class Handoff:
         self._runtime.flush()
 
     def close(self) -> None:
-        """Not under the lock."""
+        """Stops taking work. Call it without the lock."""
         with self._runtime.lock:
             if not self._closed:
                 self._closed = True

@@ -40,9 +40,9 @@ class Identities:
         self._hash_value = hash_value
         self.known: dict[bytes, Identity] = {}
         self.by_content: set[bytes] = set()
-        """Those that are no checkpointed results."""
+        """The objects that are identified by their content, since they are not checkpointed results."""
         self.used: set[bytes] = set()
-        """Those that are part of the keys of delivered results."""
+        """The objects that are part of the keys of delivered results."""
         self._locations: dict[bytes, object] = {}
         """Where large objects were when they were hashed. One that is elsewhere now may have been reconstructed."""
         self._waiting: dict[bytes, list[Callable[[Identity], None]]] = {}
@@ -115,14 +115,14 @@ class Identities:
             callback(identity)
 
     def _hash_here(self, object_id: bytes) -> Identity:
-        """Not under the lock."""
+        """Hashes the object in this process. Call it without the lock."""
         try:
             return self._hash_value(self._objects.load_ready(object_id, None))
         except Exception as error:
             return f"an argument cannot be loaded to be hashed ({type(error).__name__})"
 
     def _hash(self, ref: ObjectRef[Any], value: object, hash_remotely: HashRemotely | None) -> None:
-        """In a callback thread."""
+        """Hashes an object that has become ready. Runs in a callback thread."""
         if hash_remotely is None:
             self._hashed(ref, None, None, self._hash_here(ref.binary()))
             return

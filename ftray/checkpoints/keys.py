@@ -49,7 +49,7 @@ class Scope:
         return self.number_call(*parts)[0]
 
     def number_call(self, *parts: bytes) -> tuple[bytes, bytes]:
-        """Its name, and how many equal calls there were before it."""
+        """Returns a call's name, and how many equal calls there were before it."""
         return self.number_in(self.name, *parts)
 
     def number_in(self, scope: bytes, *parts: bytes) -> tuple[bytes, bytes]:

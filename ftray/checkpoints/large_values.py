@@ -61,7 +61,7 @@ class _Access:
         self._storage: BoundedStorage | None = None
         self._outages = Outages()
         self.is_shared = False
-        """It has seen the driver's file, and no write has failed since."""
+        """This process has seen the driver's file, and no write has failed since."""
         self.unshared_until_s = 0.0
         self.unavailable_since_s: float | None = None
         """Since when neither this process nor the driver can read values."""
@@ -257,7 +257,7 @@ def _read_whole(read: Callable[[int, int], bytes], large: Large) -> mmap:
 
 
 def _pieces(chunks: Chunks, size: int) -> Iterator[bytes]:
-    """The same bytes in pieces of `size`."""
+    """Regroups the chunks into pieces of `size` bytes."""
     piece = bytearray()
     for chunk in chunks:
         view = memoryview(chunk)

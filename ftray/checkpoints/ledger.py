@@ -21,12 +21,12 @@ from ftray.wire.placement import Where
 NOTHING = b"\0"
 """The basis of a result that depends on nothing but its key."""
 SIMULATED = b"\1"
-"""That of a result from the simulator, whose processes share one interpreter. It holds only there."""
+"""The basis of a result from the simulator, whose processes share one interpreter. It holds only there."""
 
 
 class Site(msgspec.Struct, frozen=True, array_like=True):
     resources: tuple[str, ...] = ()
-    """Those that not every node has."""
+    """The required resources that not every node has."""
     where: Where | None = None
     environment: str = ""
     """JSON: the runtime environment as the program gives it, over the job's."""

@@ -101,7 +101,7 @@ class LogMerger:
                 self._cache_bytes -= len(self._cache.pop(name, b""))
 
     def _read(self, sizes: dict[str, int]) -> dict[str, bytes]:
-        """Those that still exist: results that the user has deleted meanwhile must not come back."""
+        """Reads the logs that still exist: results that the user has deleted meanwhile must not come back."""
         bounded = self._directory.bounded
         logs = {name: self._cache[name] for name in sizes if name in self._cache}
         try:

@@ -37,7 +37,7 @@ class LogWriter:
         self._index = index
         self._merger = merger
         self._lock = system.RLock()
-        """For the backlog; never held while writing."""
+        """The lock of the backlog. It is never held while writing."""
         self._writing = system.Lock()
         self.backlog = Backlog()
         self._growing: dict[str, tuple[str, int]] = {}

@@ -36,7 +36,7 @@ class Log:
         self._reader = reader
         self._size = size
         self.titles: dict[bytes, Title] = {}
-        """By origin. This and the following are set by the iteration."""
+        """The titles by origin. This and the following are set by the iteration."""
         self.is_whole = False
 
     def __iter__(self) -> Iterator[tuple[bytes, int, bytes, bytes]]:

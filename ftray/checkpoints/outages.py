@@ -125,11 +125,11 @@ class Outages:
         return failure is not None and now_s - failure.last_s < RECENT_S
 
     def is_paused(self, activity: Activity, now_s: float) -> bool:
-        """Whether it is too early for another attempt that someone waits for."""
+        """Whether the pause before the next attempt that someone waits for still lasts."""
         failure = self._failing.get(activity)
         return failure is not None and now_s - failure.last_s < min(PAUSE_FACTOR * failure.took_s, PAUSE_MAX_S)
 
     def is_slow(self, activity: Activity) -> bool:
-        """Whether it is failing, and each attempt takes long."""
+        """Whether the activity is failing, and each attempt takes long."""
         failure = self._failing.get(activity)
         return failure is not None and failure.took_s > QUICK_S

@@ -49,24 +49,25 @@ class Statement:
         self.aliases: list[tuple[str, Reference]] = []
         """The names that it imports; `*` for all of a module."""
         self.imports: set[Reference] = set()
-        """What it may import, also in functions."""
+        """What the statement may import, also in functions."""
         self.reads: set[Reference] = set()
         self.calls: set[Reference] = set()
         """Apart from `reads`: a function that is only called does not show its docstring."""
         self.fills: set[Reference] = set()
-        """What it stores items in, without reading any."""
+        """What the statement stores items in, without reading any."""
         self.writes: set[Reference] = set()
         self.early_writes: set[Reference] = set()
         self.early_uses: set[Reference] = set()
-        """These two leave out a decorator's wrapper, which does not run when the decorator does. So does the next."""
+        """`early_writes`, `early_uses` and the next field leave out a decorator's wrapper, which does not run when the
+        decorator does."""
         self.affects: set[Reference] = set()
         """The callees and arguments of calls that are made for their effects."""
         self.alters: set[Reference] = set()
-        """What it may change through a local variable."""
+        """What the statement may change through a local variable."""
         self.origins: set[Reference] = set()
         """What the values that it binds or returns may be parts of."""
         self.runs: set[Reference] = set()
-        """What it calls while the module is imported."""
+        """What the statement calls while the module is imported."""
         self.passes: set[Reference] = set()
         """The arguments of these calls."""
         self.decorators: set[Reference] = set()
@@ -75,9 +76,9 @@ class Statement:
         """All names after a dot, of methods and of annotated fields."""
         self.strings: set[str] = set()
         self.evaluates = False
-        """It passes an expression that is not in its source to a `query` or `eval` method."""
+        """The statement passes an expression that is not in its source to a `query` or `eval` method."""
         self.acts = False
-        """It changes something while the module is imported."""
+        """The statement changes something while the module is imported."""
 
     @cached_property
     def digest(self) -> bytes:
@@ -85,7 +86,7 @@ class Statement:
 
     @cached_property
     def bare_digest(self) -> bytes:
-        """Without what a call of a plain function cannot notice."""
+        """The statement's hash, without what a call of a plain function cannot notice."""
         if self.kind != FUNCTION:
             return self.digest
         assert isinstance(self.node, Definition)
@@ -97,7 +98,7 @@ class Statement:
 
     @property
     def is_blank(self) -> bool:
-        """Whether it assigns a literal or an empty container."""
+        """Whether the statement assigns a literal or an empty container."""
         if self.kind != CONTAINER:
             return self.kind == CONSTANT
         value = getattr(self.node, "value")  # noqa: B009
@@ -245,7 +246,7 @@ class _Scope:
         self.origins: dict[str, list[tuple[str, ...]]] = {}
 
     def origins_of(self, name: str) -> list[tuple[str, ...]]:
-        """Of a local variable, also through others."""
+        """The references that a local variable was assigned from, also through other variables."""
         names = [name]
         found: list[tuple[str, ...]] = []
         for each in names:

@@ -93,7 +93,7 @@ def _lines(path: str) -> list[str]:
 
 
 def content_digest(name: str, place: str) -> bytes:
-    """Of a package that `installed_root` has named. Raises OSError."""
+    """The hash of a package that `installed_root` has named. Raises OSError."""
     root = place
     for _ in name.split("."):
         root = os.path.dirname(root)
@@ -120,7 +120,7 @@ def _is_content(path: str) -> bool:
 
 
 def _checksum(path: str) -> str:
-    """As in `RECORD`, so that a file that was only copied or touched does not differ."""
+    """A file's checksum in the form of `RECORD`, so that a file that was only copied or touched does not differ."""
     from base64 import urlsafe_b64encode
     from hashlib import file_digest
 

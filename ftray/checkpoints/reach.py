@@ -138,7 +138,7 @@ class Reach:
                 return
 
     def digests(self) -> dict[str, bytes]:
-        """Of the counted statements: by name, and then for each module of the others and of their order."""
+        """The hashes of the counted statements: by name, and then for each module of the others and of their order."""
         named: dict[str, list[bytes]] = {}
         rest: dict[str, list[bytes]] = {}
         for module, outline in sorted(self.outlines.items()):
@@ -301,7 +301,7 @@ class Reach:
         return self._effects[statement]
 
     def _written(self, references: set[Reference]) -> list[tuple[Target, Reference]]:
-        """Without the names of imports that lead there."""
+        """The targets of these writes, without the names of imports that lead there."""
         return [each for each in self._all(references) if not self._is_only(each[0], IMPORT)]
 
     def _is_only(self, target: Target, *kinds: str) -> bool:
@@ -373,7 +373,7 @@ class Reach:
         return [found for each in self._bindings(target) if each.kind != CLASS for found in self._all(each.origins)]
 
     def _is_new(self, target: Target, rest: Reference) -> bool:
-        """Whether it is the result of a call that makes an object, unlike `decimal.getcontext()`."""
+        """Whether the target is the result of a call that makes an object, unlike `decimal.getcontext()`."""
         if CALLED not in rest:
             return False
         if target.name:

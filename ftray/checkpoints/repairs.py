@@ -46,7 +46,7 @@ class _Kept:
         self.stored = stored
         """The sizes of its large arguments."""
         self.held_bytes = held_bytes
-        """What it has added to the kept arguments, if it has run."""
+        """What this call has added to the kept arguments, if it has run."""
         self.reruns: dict[bytes, bytes] = {}
         """By object: the corresponding result of the task that runs it again, which `Spares` holds."""
         self.substituted: set[bytes] = set()

@@ -52,7 +52,7 @@ class Requests:
         peers.serve(CheckpointRequest, lambda peer, query, reply: serve(query.operation, query.arguments, reply))
 
     def send(self, to: Address, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
-        """Under the lock. `reply` may be called at once."""
+        """Sends a request. Call it under the lock. `reply` may be called at once."""
         if to.worker_id == self._runtime.worker_id:
             self._serve(operation, arguments, reply)
             return

@@ -51,7 +51,7 @@ class CheckpointService:
         self._thread = start_thread("ftray-checkpoints", self._run)
 
     def request(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
-        """Under the lock."""
+        """Handles a request. Call it under the lock."""
         if operation != "commit":
             self._queue.put((operation, arguments, reply))
             return

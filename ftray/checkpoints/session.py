@@ -23,7 +23,7 @@ from ftray.checkpoints.spares import Spares
 from ftray.checkpoints.store import CheckpointStore
 from ftray.checkpoints.stubs import decode_stub
 from ftray.checkpoints.verdicts import Probe, Verdicts
-from ftray.checkpoints.witness import PATIENCE_S, Source, Witness
+from ftray.checkpoints.witness import REPORT_TIMEOUT_S, Source, Witness
 from ftray.worker.core import Core, get_core
 
 
@@ -97,7 +97,7 @@ class Checkpoints:
     def tell_call(self, caller: Source, callee: bytes) -> None:
         """Tells the driver, once, that one source depends on another. Not under the lock."""
         if (caller.name, callee) not in self._calls_told:
-            self.requests.ask(caller.driver, "call", caller.name, callee, timeout_s=PATIENCE_S)
+            self.requests.ask(caller.driver, "call", caller.name, callee, timeout_s=REPORT_TIMEOUT_S)
             self._calls_told.add((caller.name, callee))
 
     def _serve(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
@@ -132,7 +132,7 @@ class Checkpoints:
 
 
 def checkpoints_of(core: Core) -> Checkpoints:
-    """Not under the lock."""
+    """The checkpoint components of a process, which are built at the first call. Call it without the lock."""
     if core.checkpoints is None:
         with core.runtime.lock:
             core.checkpoints = core.checkpoints or Checkpoints(core)

@@ -65,7 +65,7 @@ class Modules:
         self.find = cache(self._find)
         self.locate = cache(self._locate)
         self.places: dict[str, str] = {}
-        """Of the installed packages that were found, but for Python's and ftray's."""
+        """The locations of the installed packages that were found, except Python's and ftray's."""
         self.unknown: set[str] = set()
         """The modules that were found, but whose source was not."""
 

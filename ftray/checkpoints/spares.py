@@ -119,6 +119,6 @@ class Spares:
         return self._objects.get_one(self._objects.ref_loader(None)(stub.substitute, *stub.owner), None)
 
     def sleep(self, seconds: float) -> None:
-        """As a wait for an object: it can be interrupted, and a worker lends its CPU."""
+        """Sleeps like a wait for an object: it can be interrupted, and a worker lends its CPU."""
         self._objects.block(Waiter(1), seconds)
         self._runtime.check_open()

@@ -20,7 +20,7 @@ from ftray.serialization.reductions import PROTOCOL
 
 LOADER = "ftray.checkpoints.session", "load_stub"
 LOADER_NAME = LOADER[1].encode()
-"""It occurs in every stub's pickle."""
+"""This name occurs in every stub's pickle."""
 _START = pickle.PROTO + bytes((PROTOCOL,)) + pickle.FRAME
 _NAMES = b"".join(pickle.SHORT_BINUNICODE + bytes((len(each),)) + each.encode() + pickle.MEMOIZE for each in LOADER)
 _NAMES_AT = len(_START) + 8
@@ -38,7 +38,7 @@ class Stub(msgspec.Struct, array_like=True):
     spare: bytes = b""
     """The owner's object with the same bytes as the file, if there is one (`spares.py`)."""
     spare_node: bytes = b""
-    """Where it is. Only the owner is told."""
+    """The node that has the spare. Only the owner is told."""
     substitute: bytes = b""
     """The owner's object that is read instead of the file: a recomputed value that could not be stored."""
 

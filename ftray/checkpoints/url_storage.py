@@ -26,9 +26,9 @@ from ftray.exceptions import CheckpointError
 from ftray.requirements import hide_credentials
 
 OBJECT_STORES = frozenset(("s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci", "oss", "cos", "lakefs", "memory"))
-"""They have no directories, and an object appears whole or not at all."""
+"""These file systems have no directories, and an object appears whole or not at all."""
 ONE_CONNECTION = frozenset(("ftp", "sftp", "ssh", "zip", "tar"))
-"""Their clients cannot serve two threads at once."""
+"""The clients of these file systems cannot serve two threads at once."""
 CONCURRENCY = 32
 PIECE_BYTES = 16 << 20
 """A larger file is sent in pieces, instead of being copied whole."""
@@ -189,7 +189,7 @@ def _parse_time(general: Callable[[Any], datetime], text: Any) -> datetime:
 
 
 def _protocols(fs: Any) -> set[str]:
-    """Also those of the file systems that it wraps, as in `simplecache::s3://`."""
+    """A file system's protocols, with those of the file systems that it wraps, as in `simplecache::s3://`."""
     own = {fs.protocol} if isinstance(fs.protocol, str) else set(fs.protocol)
     inner = vars(fs).get("fs")
     return own | _protocols(inner) if hasattr(inner, "protocol") else own

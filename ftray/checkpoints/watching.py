@@ -72,11 +72,11 @@ class Watcher:
         self.unseen: set[str] = set()
         """The modules that were loaded before the hooks, or without them."""
         self.stamps: dict[str, tuple[str, object]] = {}
-        """Of installed packages' first files, when they were loaded."""
+        """The stamps of installed packages' first files, from when they were loaded."""
         self.notes: dict[Place, set[Note]] = {}
         self.common: set[Note] = set()
         self.pending: set[Note] = set()
-        """Those of the running task."""
+        """The notes of the running task."""
         self.notifies = False
         self.variables = dict(os.environ)
         self.assigned: set[str] = set()

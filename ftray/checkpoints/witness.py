@@ -21,9 +21,11 @@ from ftray.runtime_env import decode
 from ftray.worker.runtime.state import Runtime
 
 Fact = tuple[str, bytes]
-PATIENCE_S, IMPATIENCE_S = 5.0, 0.01
-"""An actor may outlive its job's driver, so it waits only so long for an answer, and less once it has waited in vain.
-The report is delivered all the same."""
+REPORT_TIMEOUT_S = 5.0
+"""How long an actor waits for the answer to a report, since it may outlive its job's driver. The report is delivered
+even after the timeout."""
+SHORT_REPORT_TIMEOUT_S = 0.01
+"""The timeout after a report has gone unanswered."""
 
 
 class Source(NamedTuple):
@@ -39,7 +41,7 @@ class _Account:
         self.source = source
         self.uses = Uses()
         self.changes = -1
-        """Those of the watcher at the last report."""
+        """The watcher's count of changes at the last report."""
         self.reported: bytes | None = None
         self.uses_state = False
         """Other tasks set globals or variables that it reads, so each of them may outdate the report."""
@@ -54,7 +56,7 @@ class Witness:
         self._other = other
         self._lock = system.RLock()
         package_digest.cache_clear()  # of an earlier session in this process
-        self._patience_s: float | None = None
+        self._timeout_s: float | None = None
         self._pid = system.getpid()
         self.watcher = Watcher(runtime.is_driver, self._report_actor)
         self._accounts: dict[bytes, _Account] = {}
@@ -64,7 +66,7 @@ class Witness:
         self.facts: dict[tuple[str, ...], Fact] = {}
         """About the named actors, as they were when this process found them."""
         self.descriptions: dict[bytes, tuple[bytes, bytes]] = {}
-        """Their sources and hashes, by id."""
+        """The source and hash of each named actor, by its id."""
         self.running: Source | None = None
         """The actor's, or that of the running task if it reports."""
 
@@ -82,7 +84,7 @@ class Witness:
     def open_actor(self, source: Source, kind: type, substitute: Callable[[Any], Any]) -> None:
         """An actor's methods have no common end, so it reports as soon as it has done something new."""
 
-        self._patience_s = PATIENCE_S
+        self._timeout_s = REPORT_TIMEOUT_S
         self.running = self._actor = source
         self.open(source, kind, substitute)
         self._report_actor()
@@ -131,8 +133,9 @@ class Witness:
         if content != account.reported:
             name, site, driver = account.source
             arguments = name, self._runtime.worker_id, site, content, evidence.doubt
-            answer = self._requests.ask(driver, "report", *arguments, timeout_s=self._patience_s)
-            self._patience_s = self._patience_s and (IMPATIENCE_S if answer is None else PATIENCE_S)
+            answer = self._requests.ask(driver, "report", *arguments, timeout_s=self._timeout_s)
+            if self._timeout_s is not None:
+                self._timeout_s = SHORT_REPORT_TIMEOUT_S if answer is None else REPORT_TIMEOUT_S
             account.reported = content
 
     def surroundings(self, present: bool) -> Surroundings:

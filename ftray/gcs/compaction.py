@@ -171,7 +171,7 @@ class Compaction:
         self._copied_offset = journal.size_bytes
         """The old journal is copied up to this offset."""
         self._last_length = -1
-        """Its length at the last copy; -1 before the first."""
+        """The old journal's length at the last copy; -1 before the first."""
         self._late_syncs = 0
         """Syncs since then."""
         self._salt = self._files.urandom(SALT_BYTES)

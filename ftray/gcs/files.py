@@ -45,7 +45,7 @@ class Files(Protocol):
     def fdatasync(self, fd: int) -> None: ...
 
     def begin_sync(self, fd: int) -> Syncing:
-        """As `fdatasync`, without waiting. The descriptor may be closed meanwhile."""
+        """Works like `fdatasync`, without waiting. The descriptor may be closed meanwhile."""
 
     def close_later(self, fd: int) -> None:
         """Closes a large unlinked file without waiting. Raises nothing."""
@@ -58,7 +58,7 @@ class Files(Protocol):
 
     def size(self, fd: int) -> int: ...
     def exists(self, path: Path) -> bool:
-        """Also true for a dangling symlink."""
+        """Whether the path exists. A dangling symlink counts."""
 
     def list_directory(self, path: Path) -> list[str]:
         """The names in it; none if it is missing."""
@@ -69,13 +69,13 @@ class Files(Protocol):
         """A missing file is not an error."""
 
     def make_directory(self, path: Path, fsync: bool) -> None:
-        """With its parents."""
+        """Creates a directory with its parents."""
 
     def sync_directory(self, path: Path) -> None:
         """Makes the directory's entries durable, if the file system needs that."""
 
     def begin_sync_directory(self, path: Path) -> Syncing:
-        """As `sync_directory`, without waiting."""
+        """Works like `sync_directory`, without waiting."""
 
     def lock(self, path: Path) -> int:
         """Locks the file at `path` until the descriptor is closed. Raises JournalLockedError."""

@@ -345,7 +345,8 @@ class Journal:
         self._wait()
 
     def begin_sync(self) -> bool:
-        """As `sync`, but returns False if the fsync continues in the background. Blocks unless `poll` was true."""
+        """Works like `sync`, but returns False if the fsync continues in the background. Blocks unless `poll` was
+        true."""
         self._wait()
         file = self._writable()
         if not self._buffer:

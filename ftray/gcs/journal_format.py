@@ -105,7 +105,7 @@ def encode_frame_head(place: int, sequence: int, body: Sequence[bytes], length: 
 
 
 def encode_summed_frame_head(place: int, sequence: int, length: int, body_crc: int) -> bytes:
-    """As `encode_frame_head`, given the body's checksum (seeded with `place`)."""
+    """Works like `encode_frame_head`, given the body's checksum (seeded with `place`)."""
     head_crc = zlib.crc32(_FRAME_SUMMED.pack(sequence, length, body_crc), place)
     return _FRAME.pack(MARKER, sequence, length, body_crc, head_crc)
 

@@ -102,7 +102,7 @@ class LeaderSearch:
         self._leader = leader or self._leader
 
     def on_elected(self, leader: str) -> None:
-        """That head has just become leader, so its earlier failures do not count."""
+        """The named head has just become leader, so its earlier failures do not count."""
         self._retries.pop(leader, None)
 
     def on_leader_found(self) -> None:

@@ -66,7 +66,7 @@ class _Probe:
         self.link = link
         self.started_ms = now_ms
         self.reached_ms = NEVER_MS
-        """When it was first seen to have reached its machine. Until then the reactor retries it."""
+        """When the probe was first seen to have reached the head's machine. Until then the reactor retries it."""
         self.open = self.greeted = False
         self.role: GcsHeads | GcsFollower | None = None
 

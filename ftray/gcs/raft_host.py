@@ -206,7 +206,7 @@ class RaftHost(FailsAlone):
     # --- links to other heads -----------------------------------------------------------------------------------------
 
     def close_link(self, link: Link, reason: str) -> None:
-        """For the replica."""
+        """Closes a link at the replica's request."""
         self._links.pop(link, None)
         link.close(reason)
         self._ended(link, reason)

@@ -57,7 +57,7 @@ class DashboardSupervisor:
         self._listener = listen(spec.dashboard_host, spec.dashboard_port)
         self._host, self._port = self._listener.getsockname()[:2]
         self.notice = ""
-        """For the user who starts the node."""
+        """A message for the user who starts the node."""
         if spec.dashboard_port is None and self._port != DEFAULT_PORT:
             self.notice = f"port {DEFAULT_PORT} is in use, so the dashboard listens on port {self._port}"
 

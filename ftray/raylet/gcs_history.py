@@ -34,7 +34,7 @@ DELAY_MS = 50.0
 BURST = 20
 PERIOD_MS = 500.0
 UNSTORED_MAX = 50_000
-"""For each stream."""
+"""The most unstored events of each stream."""
 OBSERVED = math.inf
 """Stands for the revision of an event that only this head has seen."""
 _PREFIX = kv_key(HISTORY, b"")

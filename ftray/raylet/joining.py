@@ -42,13 +42,13 @@ from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import CANNOT_CONNECT, Handler, Link, Reactor
 
 JOIN_TIMEOUT_MS = 10_000.0
-"""For each answer of the GCS while the node joins."""
+"""The timeout for each answer of the GCS while the node joins."""
 HEADS_TIMEOUT_MS = 50_000.0
-"""The same for one of several heads: the others may be started by hand."""
+"""The timeout in place of `JOIN_TIMEOUT_MS` for one of several heads: the others may be started by hand."""
 KNOWN_MS = 500.0
 """How long a newly joined node waits for its peers to know it, before it reports ready."""
 REACHED_MS = 5_000.0
-"""How long it then waits for a first connection in each direction before it warns."""
+"""How long the node then waits for a first connection in each direction before it warns."""
 
 Accept = Callable[[Link], Handler | None]
 

@@ -71,7 +71,7 @@ CERTIFICATE_CHECK_MS = 3_600_000
 HEAD_BEAT_SHARE = 0.4
 """The heartbeat period of a head's own node, as a fraction of `node_late_ms`."""
 HEADS_BEAT_SHARE = 0.2
-"""The same while another head leads; the Raft links supplement its own link."""
+"""The value of `HEAD_BEAT_SHARE` while another head leads; the Raft links supplement the node's own link."""
 
 
 class Node:
@@ -80,7 +80,7 @@ class Node:
     def __init__(self, spec: NodeSpec, environ: Mapping[str, str], storage: NodeStorage | None = None) -> None:
         self.spec = spec
         self.warning = ""
-        """For the user who starts the node."""
+        """A warning for the user who starts the node."""
         self.dashboard: DashboardSupervisor | None = None
         self.autoscaler: AutoscalerHost | None = None
         self._cleanups: list[Callable[[], None]] = []

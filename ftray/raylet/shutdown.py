@@ -54,7 +54,7 @@ class ExitState:
         self.reason = ""
         """Why the node stops; empty while it runs."""
         self.failure = ""
-        """Why it cannot be a member of its cluster."""
+        """Why the node cannot be a member of its cluster."""
 
     def stop(self, reason: str) -> None:
         """Asks the main task to stop the node. Idempotent."""

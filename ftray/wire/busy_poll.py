@@ -25,7 +25,7 @@ PAUSE_MAX = 63
 EXTENDED_FACTOR = 6
 """An extended spin is at most so many times as long as `system.busy_polls`."""
 CREDIT_PER_WAIT, CREDIT_MAX = 4, 16_000
-"""In polls."""
+"""The credit that each wait earns, and the largest balance, in polls."""
 
 Events = list[tuple[int, int]]
 

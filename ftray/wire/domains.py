@@ -59,7 +59,7 @@ def check_labels(labels: Mapping[str, str]) -> None:
 
 
 def market_warning(labels: Mapping[str, str]) -> str:
-    """For an unknown market type. It is allowed, since programs may select nodes by it."""
+    """The warning for an unknown market type. It is allowed, since programs may select nodes by it."""
     if not labels.get(MARKET_LABEL) or market_of(labels):
         return ""
     return (
@@ -69,7 +69,7 @@ def market_warning(labels: Mapping[str, str]) -> str:
 
 
 def domain_of(endpoint: str, labels: Mapping[str, str], resources: Mapping[str, float]) -> Domain:
-    """From the fields of a node's record."""
+    """The failure domain that follows from the fields of a node's record."""
     market = market_of(labels)
     is_head = HEAD_RESOURCE in resources
     machine = labels.get(MACHINE_LABEL) or host_of(endpoint)

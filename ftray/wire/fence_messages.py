@@ -13,7 +13,7 @@ class LeaseBegins(Message, tag=265):
 
 
 class FenceLease(Message, tag=266):
-    """From the lease's owner to the worker's raylet. It also shows that the owner responds. Reply: `LeaseFenced`."""
+    """Sent by a lease's owner to the worker's raylet. It also shows that the owner responds. Reply: `LeaseFenced`."""
 
     request: int
     worker_id: bytes
@@ -31,13 +31,13 @@ class LeaseFenced(Message, tag=267):
     is_revoked: bool = False
     """Others have its resources now. The node grants the owner nothing until it sends `FenceLease`."""
     has_ended: bool = False
-    """Its worker has died or retired."""
+    """The lease's worker has died or retired."""
     was_idle: bool = False
     """In a reply: no task was running."""
 
 
 class SettleLease(Message, tag=268):
-    """From a raylet to the worker of a fenced lease. The worker answers `LeaseSettled` when it runs no task and has
+    """Sent by a raylet to the worker of a fenced lease. The worker answers `LeaseSettled` when it runs no task and has
     written all replies."""
 
     lease_id: int

@@ -68,7 +68,7 @@ ROLE_HANDOVER = 8
 ROLE_TRANSFER = 9
 """Raylet to raylet: object data."""
 ROLE_STATE_REPLICA = 10
-"""To a raylet that holds a copy of a durable actor's state."""
+"""The role of a link to a raylet that holds a copy of a durable actor's state."""
 
 
 class NoProcessError(ProtocolError):

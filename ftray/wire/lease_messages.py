@@ -39,7 +39,7 @@ class LeaseDemand(Message, tag=21):
     excluded: tuple[bytes, ...] = ()
     """Nodes to use only if no other node can run the class."""
     priority: Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)] = 0.0
-    """That of the class's next task. A node serves higher ones first."""
+    """The priority of the class's next task. A node serves higher ones first."""
     heap_bytes: Count = 0
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
     run_ms: Count = 0
@@ -222,7 +222,7 @@ class WorkerKillNotice(Message, tag=52):
     drained: bool = False
     """The cause is a node drain: the tasks run elsewhere without using a retry."""
     heap_bytes: Count = 0
-    """As in `LeaseHeap`."""
+    """The field of this name in `LeaseHeap`."""
 
 
 class WorkerKillAck(Message, tag=38):

@@ -129,7 +129,7 @@ class RegisterClient(Message, tag=20):
     collects_garbage: bool = False
     """Both always true, see `releases.py`."""
     explains_waits: bool = False
-    """It knows `wait_messages.py` and the queries of `ftray/waits`."""
+    """The client knows `wait_messages.py` and the queries of `ftray/waits`."""
 
 
 class CollectGarbage(Message, tag=164):
@@ -192,7 +192,7 @@ class ReportTasks(Message, tag=161):
 
 
 class ReportTimeline(Message, tag=162):
-    """From an exiting worker. Payload: a JSON list of its task events."""
+    """Sent by an exiting worker. Payload: a JSON list of its task events."""
 
 
 class TaskUsage(msgspec.Struct, array_like=True, gc=False):
@@ -218,7 +218,7 @@ class ReportUsage(Message, tag=190):
     private_bytes: int
     has_children: bool
     pauses: list[tuple[str, float, float, str, str]] = []
-    """Its waits and fetches since then, for the task stream."""
+    """The worker's waits and fetches since then, for the task stream."""
 
 
 class ClientReply(Message, tag=36):
@@ -256,12 +256,12 @@ class Registered(Message, tag=40):
     keeps_history: bool = False
     keeps_copies: bool = False
     keeps_records: bool = False
-    """These three fields are unused, and keep the positions of the later ones."""
+    """`keeps_history`, `keeps_copies` and `keeps_records` are unused, and keep the positions of the later fields."""
     takes_reports: bool = False
     collects_garbage: bool = False
     """Both always true, see `releases.py`."""
     explains_waits: bool = False
-    """It knows `wait_messages.py` and the queries of `ftray/waits`."""
+    """The raylet knows `wait_messages.py` and the queries of `ftray/waits`."""
 
 
 class DeathCauseReply(Message, tag=46):
@@ -270,7 +270,7 @@ class DeathCauseReply(Message, tag=46):
     node_lost: bool = False
     """The worker's node is dead, stopping or unreachable, so the task is not to blame."""
     start_marks: dict[int, int] | None = None
-    """Those of an actor whose process has ended (`store/start_marks.py`)."""
+    """The start marks of an actor whose process has ended (`store/start_marks.py`)."""
 
 
 class LogLines(Message, tag=47):
@@ -376,7 +376,7 @@ class StartActor(Message, tag=70):
     owner: bytes = b""
     """Empty for a detached actor."""
     restartable: bool = False
-    """Whether it is restarted if it dies."""
+    """Whether the actor is restarted if it dies."""
     where: Where | None = None
     """Restricts the nodes that may host it."""
 

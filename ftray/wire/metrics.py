@@ -18,7 +18,7 @@ SAMPLES_KEPT = 720
 SAMPLES_MAX = 50_000
 """The samples that a process, and a node, keeps. A series has one, or for a histogram one per bucket and its sum."""
 METRIC_SAMPLES_MAX = 10_000
-"""The same for one metric, so that one with too many tag values leaves room for the others."""
+"""The most samples of one metric, so that one with too many tag values leaves room for the others."""
 
 Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
 Labels: TypeAlias = tuple[tuple[str, str], ...]
@@ -47,7 +47,7 @@ class Sample(NamedTuple):
     gpus_total: float = 0
 
     def row(self) -> dict[str, Any]:
-        """As `/api/utilization` shows it."""
+        """The sample as `/api/utilization` shows it."""
         resources = [("CPU", self.cpus_used, self.cpus_total), ("GPU", self.gpus_used, self.gpus_total)]
         return {
             "time_s": self.time_s,

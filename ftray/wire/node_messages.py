@@ -62,7 +62,7 @@ class CopiesFreed(Message, tag=102):
     owner: bytes
     object_ids: tuple[bytes, ...]
     attempt: int = -1
-    """As in `FreeObjects`."""
+    """The field of this name in `FreeObjects`."""
 
 
 class DropCopies(Message, tag=141):
@@ -132,7 +132,7 @@ class ObjectsFound(Message, tag=108):
     request: int
     object_ids: tuple[bytes, ...]
     sizes: tuple[int, ...] = ()
-    """In the same order."""
+    """The sizes of the objects, in the same order."""
 
 
 class PromoteCopies(Message, tag=113):
@@ -169,15 +169,15 @@ class StartSuccessor(Message, tag=125):
     generation: Count = 0
     crashed: bool = False
     killed: bool = False
-    """These three are as in `BecomeSuccessor`."""
+    """`generation`, `crashed` and `killed` have the meanings that they have in `BecomeSuccessor`."""
     moves: Count = 0
-    """As in `SuccessorLocation`, before this move."""
+    """The value of `SuccessorLocation.moves` before this move."""
 
 
 class SuccessorStarted(Message, tag=126):
     worker_id: bytes
     moves: Count = 0
-    """As in `SuccessorLocation`. The sender waits for `OwnerReleased`."""
+    """The field of this name in `SuccessorLocation`. The sender waits for `OwnerReleased`."""
 
 
 class OwnerReleased(Message, tag=129):
@@ -212,7 +212,7 @@ class NodeRemoved(Message, tag=109):
     successors: dict[bytes, str] = {}
     """The successors' endpoints."""
     routine: bool = False
-    """It was drained or had no CPUs, so the driver warns only if it lost something."""
+    """The node was drained or had no CPUs, so the driver warns only if it lost something."""
     undecided: bool = False
     """Unused. More of its processes may always get successors, and `OwnersDecided` follows."""
     is_spot: bool = False
@@ -225,11 +225,11 @@ class PeerStates(Message, tag=150):
 
     suspects: tuple[bytes, ...]
     incarnations: dict[bytes, int] = {}
-    """Of the live nodes that have rejoined."""
+    """The incarnations of the live nodes that have rejoined."""
     lifetime_s: float = 0.0
     """How long a node that is not stable is expected to live; 0 if no loss is expected."""
     has_losses: bool = False
-    """That rests on losses, not only on labels."""
+    """`lifetime_s` rests on observed losses, not only on labels."""
 
 
 class AvoidNode(Message, tag=151):

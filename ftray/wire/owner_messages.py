@@ -45,7 +45,7 @@ class CopyRecords(Message, tag=202):
     more: bool = False
     """The next message continues this one. They apply together."""
     moves: Count = 0
-    """As in `SuccessorLocation`."""
+    """The field of this name in `SuccessorLocation`."""
 
 
 class KeepRecords(Message, tag=203):
@@ -97,7 +97,7 @@ class LenderReport(Message, tag=207):
 
     object_ids: tuple[bytes, ...]
     replies: tuple[tuple[bytes, int, int], ...]
-    """As in `ReturnsHeld`."""
+    """Each item has the task id, the attempt and the index of a `ReturnsHeld`."""
     values: dict[bytes, bytes]
     """The values that came with its references (`Ref.value`)."""
 

@@ -85,7 +85,7 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
         return SPILLS in self.preferred
 
     def names(self, node_id: bytes) -> bool:
-        """Whether it asks for this very node, by affinity or by the label of its id."""
+        """Whether the constraints ask for this very node, by affinity or by the label of its id."""
         wanted = (rule.values for rule in self.hard if rule.how == IN and rule.key in NODE_ID_LABELS)
         return node_id == self.node or any(node_id.hex() in values for values in wanted)
 
@@ -121,6 +121,6 @@ AWAITS_ANYTHING = Awaited(0)
 AWAITS_RUNNING = Awaited(1)
 """The result of another process's task that is running."""
 AWAITS_CALL = Awaited(2)
-"""Its own actor call, which may wait for other tasks to call too."""
+"""The worker waits for its own actor call, which may wait for other tasks to call too."""
 BLOCKED_MIN = 8
 """A node never holds work back for fewer blocked workers."""

@@ -20,20 +20,20 @@ STALE_BASE = b"stale base"
 
 
 class ProgressTurn(PeerQuery):
-    """To the owner. Answered by a `Turn`, or with nothing if the attempt has been given up or overtaken."""
+    """Sent to the task's owner. Answered by a `Turn`, or with nothing if the attempt has been given up or overtaken."""
 
     what = "progress_turn"
     task_id: bytes
     attempt: int
     keeper: tuple[bytes, str]
-    """Its id and endpoint."""
+    """The keeper's id and endpoint."""
     saves: bool
     digest: int = 0
-    """Of the value that a retry saves, which shows whether it has advanced. 0 if unknown."""
+    """The hash of the value that a retry saves, which shows whether it has advanced. 0 if unknown."""
 
 
 class PoolTurn(PeerQuery):
-    """As `ProgressTurn`, from the actor call that runs a batch of a `multiprocessing.Pool`."""
+    """Works like `ProgressTurn`, from the actor call that runs a batch of a `multiprocessing.Pool`."""
 
     what = "pool_turn"
     task_id: bytes

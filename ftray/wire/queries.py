@@ -69,7 +69,7 @@ class NodeQuery(TypedQuery[A]):
     """A query to a raylet or a head. It travels as a `ToolQuery`. By default its answer is plain data in JSON."""
 
     changes_node: ClassVar[bool] = False
-    """Whether its handler changes the node's tables, so that an internal error in it must end the node."""
+    """Whether the query's handler changes the node's tables, so that an internal error in it must end the node."""
 
     @classmethod
     def encode_answer(cls, answer: A) -> bytes:

@@ -137,7 +137,7 @@ class ProcessUsage(TypedDict):
     functions: Mapping[str, tuple[float, int]]
     """By name: the CPU time, and the peak growth of memory in bytes."""
     tasks: Mapping[str, tuple[float, int]]
-    """The same by task id."""
+    """The CPU time and the peak growth of memory, by task id."""
 
 
 class StoppedDrivers(TypedDict):

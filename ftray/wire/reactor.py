@@ -803,7 +803,7 @@ class Reactor:
         self._epoll.register(fd, EPOLLIN)
 
     def watch_socket(self, sock: system.Socket, callback: Callable[[], None]) -> None:
-        """As `watch`, and takes the socket over: `unwatch` and `close` close it."""
+        """Works like `watch`, and takes the socket over: `unwatch` and `close` close it."""
         self._owned[sock.fileno()] = sock
         self.watch(sock.fileno(), callback)
 

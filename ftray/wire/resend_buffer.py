@@ -22,7 +22,7 @@ class ResendBuffer:
     def __init__(self) -> None:
         self._sent: deque[tuple[float, SequencedMessage]] = deque()
         self.acknowledged = 0
-        """As in `NodeLoad`."""
+        """The field of this name in `NodeLoad`."""
 
     def __iter__(self) -> Iterator[SequencedMessage]:
         return (message for _, message in self._sent)

@@ -20,7 +20,7 @@ class ReplicaHello(Message, tag=230):
 
 
 class WatchCandidates(Message, tag=231):
-    """To the local raylet. Answered by `ReplicaCandidates`, and again after each change. The writer repeats it
+    """Sent to the local raylet. Answered by `ReplicaCandidates`, and again after each change. The writer repeats it
     when `exposed` changes."""
 
     exposed: str = ""

@@ -76,7 +76,7 @@ class PinObjects(Message, tag=28):
     elsewhere: dict[int, RemoteLocation] = {}
     """By position, the locations of remote objects."""
     arguments: bool = False
-    """They are the arguments of a task about to run. Pins for a blocked `get` have priority."""
+    """The objects are the arguments of a task about to run. Pins for a blocked `get` have priority."""
     ahead: tuple[bytes, ...] = ()
     """Arguments of queued tasks, to be pinned as well if that is cheap."""
     in_place: bool = False
@@ -98,7 +98,7 @@ class SlicesRead(Message, tag=254):
     sizes: tuple[Count, ...] = ()
     lost: dict[bytes, str] = {}
     code: int = NO_COPY
-    """Why they are lost."""
+    """Why the slices are lost."""
 
 
 class ReleaseObjects(Message, tag=29):

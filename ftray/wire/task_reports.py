@@ -96,7 +96,7 @@ class TaskRow(msgspec.Struct, array_like=True, gc=False):
     end_time_ms: int | None = None
     duration_us: int | None = None
     reason: str = ""
-    """Why it is not running yet."""
+    """Why the task is not running yet."""
     error_type: str | None = None
     exception_type: str | None = None
     error_message: str | None = None
@@ -244,7 +244,7 @@ class TaskReport(msgspec.Struct, array_like=True):
 
     job_id: str
     counts: CountRows
-    """Of all tasks that have ever ended in this owner."""
+    """The counts of all tasks that have ever ended in this owner."""
     finished_count: int
     finished: bytes
     """`FinishedTasks`, which the raylet stores without decoding."""
@@ -252,7 +252,8 @@ class TaskReport(msgspec.Struct, array_like=True):
     useful_us: int = 0
     repeated_us: int = 0
     waits: list[tuple[float, float]] = []
-    """These three are the job's cost since the last report (`history/costs.py`). Waits are spans of Unix time."""
+    """`useful_us`, `repeated_us` and `waits` are the job's cost since the last report (`history/costs.py`). Waits are
+    spans of Unix time."""
     attempts: list[AttemptRow] = []
 
 
@@ -281,9 +282,9 @@ class ProcessTasks(msgspec.Struct):
     """The selected tasks that it owns and that cannot be running."""
     total: int
     sent: list[TaskRow]
-    """Its tasks that may be running, unfiltered: only their workers know."""
+    """The owner's tasks that may be running, unfiltered: only their workers know."""
     counts: CountRows
-    """Of all its tasks but `sent`."""
+    """The counts of all its tasks, except those in `sent`."""
     started_ms: dict[str, int]
     """The tasks that run in this process."""
 

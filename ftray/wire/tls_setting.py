@@ -11,7 +11,7 @@ from typing import Any
 
 TLS_DIR_VARIABLE = "FTRAY_TLS_DIR"
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
-"""As in a Kubernetes TLS Secret."""
+"""The names of the files, which are those in a Kubernetes TLS Secret."""
 
 
 def tls_dir_of(session: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ) -> str:

@@ -96,7 +96,7 @@ class TlsSocket:
             return sent
 
     def sendall(self, data: bytes) -> None:
-        """For a blocking socket."""
+        """Sends all the data. The socket must be blocking."""
         view = memoryview(data)
         while view:
             view = view[self.send(view) :]

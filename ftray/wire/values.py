@@ -88,7 +88,7 @@ class ActorCreation(msgspec.Struct, array_like=True):
     """Calls may start before earlier ones whose arguments are not ready."""
     environment: str = ""
     place: bytes = b""
-    """As in `PushTask`."""
+    """The field of this name in `PushTask`."""
     durable: bool = False
     checkpoint_every: int = 0
     adopted: bool = False

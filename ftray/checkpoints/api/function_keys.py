@@ -21,7 +21,7 @@ from ftray.runtime_env import decode
 from ftray.worker.core import Core
 
 PARTS_MAX = 1_000
-"""Of the variables that a function uses, so many can be named as the reason why its key has changed."""
+"""The most variables of a function that can be named as the reason why its key has changed."""
 
 
 def first_hasher(inputs: list[bytes] | None) -> Fingerprinter:

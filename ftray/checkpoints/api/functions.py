@@ -101,7 +101,7 @@ def hash_value(value: Any) -> Identity:
 
 
 def hash_first(value: Any) -> Identity:
-    """As in the first release."""
+    """The identity of a value, as the first release computed it."""
     return _identity(first_hasher(None), value)
 
 

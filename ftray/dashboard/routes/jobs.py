@@ -41,7 +41,7 @@ API_VERSION = "4"
 RAY_VERSION = "2.60.0"
 """The release of Ray whose API this is. Ray's client chooses its features by it."""
 UPLOAD_BYTES_MAX = 1 << 40
-"""For the guard. The endpoint applies the cluster's `package_bytes_max`."""
+"""The limit that the guard applies to an upload. The endpoint applies the cluster's `package_bytes_max`."""
 LOGS_CHARS_MAX = 256 << 20
 WAIT_S_MAX = 30
 POLL_FIRST_S = 0.01

@@ -300,7 +300,7 @@ class RaftLog:
             self.poll()
 
     def begin_sync(self) -> None:
-        """As `sync`, but on a slow disk the log stays `dirty` until `poll` finds the sync complete."""
+        """Works like `sync`, but on a slow disk the log stays `dirty` until `poll` finds the sync complete."""
         if self.unwritten:
             self.journal.append([*self._pending, self._meta()])
             self._syncing = not self.journal.begin_sync()

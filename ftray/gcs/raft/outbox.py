@@ -26,7 +26,7 @@ class Outbox:
         """Covered by the sync in progress."""
         self._waiting: list[Item] = []
         self._new: list[Item] = []
-        """Not yet seen by `take_early`."""
+        """The items that `take_early` has not seen yet."""
 
     def __bool__(self) -> bool:
         return bool(self._new or self._waiting or self._syncing)

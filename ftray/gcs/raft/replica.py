@@ -117,7 +117,7 @@ class RaftReplica:
         self._outbox = Outbox()
         self.pending = PendingRequests(lambda: self.state.revision)
         self.round_seen = 0
-        """As a follower: the round of the leader's message that is being answered."""
+        """In a follower, the round of the leader's message that is being answered."""
         self._resigning = False
         self._leader_role: LeaderRole | None = None
         self._idle: IdleHeartbeats | None = None
@@ -228,7 +228,7 @@ class RaftReplica:
         return engine is None or not engine.leads or not self._peers.connected
 
     def status(self) -> dict[str, Any]:
-        """For the CLI."""
+        """The replica's state, for the CLI."""
         engine = self.engine
         return {
             "replica": self.replica_id.hex(),
@@ -615,7 +615,7 @@ class RaftReplica:
         self._snapshot_writer.compactor.run_blocking()
 
     def begin_compaction(self) -> None:
-        """As `compact`, but in chunks during the following turns."""
+        """Works like `compact`, but in chunks during the following turns."""
         self._require_open()
         self._snapshot_writer.compactor.begin()
 

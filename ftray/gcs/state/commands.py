@@ -116,7 +116,7 @@ class KvDelete(Command, frozen=True, tag=21):
 
 
 class JobKvPut(Command, frozen=True, tag=22):
-    """As `KvPut`, but the key is deleted with the last job that put it. `ended` if the job is over."""
+    """Works like `KvPut`, but the key is deleted with the last job that put it. `ended` if the job is over."""
 
     job_id: bytes
     namespace: Namespace
@@ -126,7 +126,7 @@ class JobKvPut(Command, frozen=True, tag=22):
 
 
 class HoldKey(Command, frozen=True, tag=23):
-    """As `JobKvPut`, but the job needs the key only until the process `holder` releases it."""
+    """Works like `JobKvPut`, but the job needs the key only until the process `holder` releases it."""
 
     job_id: bytes
     namespace: Namespace
@@ -297,7 +297,8 @@ class RestartActor(Command, frozen=True, tag=44):
     actor_id: bytes
     code: NewCode | None = None
     restored: bool = False
-    """Its state has been copied from a backup. The command then does nothing unless the actor waits for that."""
+    """The actor's state has been copied from a backup. The command then does nothing unless the actor waits for
+    that."""
 
 
 class RegisterRestoredActor(RegisterActor, frozen=True, tag=45):
@@ -521,7 +522,8 @@ def _tag(kind: type) -> int:
 
 
 def late_form(command: AnyCommand) -> AnyCommand | None:
-    """The same request for when its job has finished, if it has one. It comes second, since not all heads know it."""
+    """The form of a request for a job that has finished, if there is one. It comes second, since not all heads know
+    it."""
     fields = msgspec.structs.asdict(command)
     if type(command) in (RegisterActor, RegisterActorWhere) and fields["detached"]:
         return RegisterLateActor(**fields)

@@ -83,7 +83,7 @@ class FatalConstructors:
         return fatal_work.describe(f"the constructor of {actor.class_name}", evidence) if evidence else ""
 
     def awaits_trial(self, actor_id: bytes, now_ms: float) -> bool:
-        """Whether its next start is a trial that cannot begin yet. Ask again after `REVIEW_MS`."""
+        """Whether the actor's next start is a trial that cannot begin yet. Ask again after `REVIEW_MS`."""
         if self._evidence(actor_id) is None:
             return False
         last = self._histories[actor_id].losses.attempts[-1]

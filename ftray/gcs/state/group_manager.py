@@ -96,7 +96,7 @@ class GroupManager:
         self._waiting: dict[bytes, None] = {}
         """Groups that have found no nodes, or whose next attempt is delayed."""
         self._search_due: dict[bytes, None] = {}
-        """Those of them that are due for a search."""
+        """The waiting groups that are due for a search."""
         self._search_ms = 0.0
         """The earliest next search, after the budget was exceeded."""
         self._due_ms: float | None = None

@@ -76,7 +76,7 @@ class GroupRepairs:
         """`Placement.changes` after our own last change, or -1 if a pass is due anyway."""
         self._wake_ms = inf
         self.effects: list[Effect] = []
-        """For the manager to take."""
+        """The effects that the manager has yet to take."""
 
     # --- events -------------------------------------------------------------------------------------------------------
 

@@ -131,7 +131,8 @@ def failed(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftove
 
 
 def moved(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
-    """Its node is drained: RESTARTING for free, or DEAD if it has an owner and no restarts left."""
+    """The record of an actor whose node is drained: RESTARTING without spending a restart, or DEAD if it has an owner
+    and no restarts left."""
     state = step(actor, ActorEvent.MOVE)
     if not (actor.detached or restarts_left(actor)):
         return ended(actor, DeathKind.DRAINED, cause, None)

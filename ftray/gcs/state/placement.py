@@ -126,7 +126,7 @@ class _Ranking:
         self._spreads = spreads
         self._ranks: dict[bytes, Rank] = {}
         self._heap: list[Rank] = []
-        """It also has outdated ranks, which are dropped when they reach the top."""
+        """The heap also has outdated ranks, which are dropped when they reach the top."""
 
     def choose(self, prefer: bytes, crashed_on: str) -> bytes | None:
         self._refresh()

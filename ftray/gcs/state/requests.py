@@ -17,7 +17,8 @@ from ftray.gcs.state.state import GcsState, admit, admit_to
 from ftray.gcs.state.tables import Code, Result
 
 AMOUNT_MAX = 1 << 60
-"""As in `scheduling/resources.py`. It is checked here, since `GcsState.apply` must accept what earlier releases did."""
+"""The largest amount of a resource, as in `scheduling/resources.py`. It is checked here, since `GcsState.apply` must
+accept what earlier releases did."""
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -58,7 +58,7 @@ class _Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     sessions: list[tuple[bytes, int, Result]]
     forgotten: list[bytes]
     checksums: list[int] = []
-    """Of the sessions' last commands."""
+    """The checksums of the sessions' last commands."""
     groups: list[GroupRecord] = []
 
 

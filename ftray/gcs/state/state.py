@@ -40,7 +40,7 @@ REST_BYTES_MAX = 1 << 20
 CHANGE_BYTES = 500
 """The assumed size of a change, excluding its values."""
 BUNDLE_BYTES = 300
-"""The same for each bundle of a placement group."""
+"""The assumed size of each bundle of a placement group."""
 
 
 class _Compacted(enum.Enum):

@@ -18,12 +18,12 @@ SUPERVISOR = "JobSupervisor"
 STOP = b"x"
 """In the key of a stop request, between the submission id with its NUL and the supervisor's actor id."""
 STOPPED_REASON = "it was stopped by request"
-"""In the cause of a stopped job."""
+"""The reason in the cause of a stopped job."""
 GRACE_S_MAX = 86_400
 
 
 def was_stopped(job: JobRecord) -> bool:
-    """Whether its driver was stopped by request."""
+    """Whether the job's driver was stopped by request."""
     return job.cause is not None and job.cause.reason == STOPPED_REASON
 
 

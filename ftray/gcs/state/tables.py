@@ -49,7 +49,7 @@ class Code(enum.StrEnum):
     STALE_INCARNATION = "stale_incarnation"
     """About an earlier incarnation of the actor or node."""
     ILLEGAL = "illegal"
-    """Not possible in the present state."""
+    """The command is not possible in the present state."""
     NOT_LEADER = "not_leader"
     """From the replica, not the state: ask the leader."""
     UNAVAILABLE = "unavailable"
@@ -89,18 +89,18 @@ class Parked(enum.IntEnum):
 
     NO = 0
     FAILED = 1
-    """It could not start from its saved state."""
+    """The actor could not start from its saved state."""
     RESTORING = 2
-    """Its state is being copied from a backup."""
+    """The actor's state is being copied from a backup."""
 
 
 class Strategy(enum.StrEnum):
     """How a placement group's bundles are distributed."""
 
     PACK = "PACK"
-    """On as few nodes as possible."""
+    """The bundles go to as few nodes as possible."""
     SPREAD = "SPREAD"
-    """On as many nodes as possible."""
+    """The bundles go to as many nodes as possible."""
     STRICT_PACK = "STRICT_PACK"
     """All on one node, or not at all."""
     STRICT_SPREAD = "STRICT_SPREAD"
@@ -125,9 +125,9 @@ class GroupState(enum.IntEnum):
 class BundleState(enum.IntEnum):
     UNPLACED = 1
     PREPARING = 2
-    """Its node must reserve its resources."""
+    """The bundle's node must reserve its resources."""
     PREPARED = 3
-    """Its node has confirmed the reservation."""
+    """The bundle's node has confirmed the reservation."""
     COMMITTING = 4
     """All nodes have confirmed: its node must offer the resources."""
     COMMITTED = 5
@@ -150,7 +150,7 @@ class DeathKind(enum.StrEnum):
     REMOVED = "removed"
     """A placement group, by request."""
     DRAINED = "drained"
-    """Its node was drained."""
+    """The actor's node was drained."""
 
 
 class NodeRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -168,7 +168,7 @@ class NodeRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
     @property
     def condition(self) -> str:
-        """Its state for display."""
+        """The node's state for display."""
         return "DRAINING" if self.draining and self.state is NodeState.ALIVE else self.state.name
 
 
@@ -181,7 +181,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True, tag=2):
     namespace: str
     state: JobState = JobState.RUNNING
     cause: DeathCauseRecord | None = None
-    """Why it finished, unless its driver exited gracefully."""
+    """Why the job finished, unless its driver exited gracefully."""
 
 
 class Leftover(msgspec.Struct, array_like=True, frozen=True):
@@ -196,7 +196,7 @@ class Leftover(msgspec.Struct, array_like=True, frozen=True):
     worker_id: bytes
     """Empty if the incarnation was never reported alive."""
     graceful: bool
-    """It may finish the calls it has."""
+    """The process may finish the calls it has."""
 
 
 class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
@@ -218,7 +218,7 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
     restarts: int = 0
     """Restarts spent."""
     node_id: bytes = b""
-    """Its current node, or its last one if dead; likewise worker, endpoint and pid."""
+    """The actor's current node, or its last one if dead; likewise worker, endpoint and pid."""
     worker_id: bytes = b""
     endpoint: str = ""
     pid: int = 0
@@ -227,7 +227,7 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
     cause: DeathCauseRecord | None = None
     leftover: Leftover | None = None
     where: Where | None = None
-    """Its placement constraints, if any."""
+    """The actor's placement constraints, if any."""
     failed_loads: int = 0
     """Starts in a row that could not load its saved state."""
     parked: Parked = Parked.NO
@@ -236,7 +236,7 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
     @property
     def condition(self) -> str:
-        """Its state for display."""
+        """The actor's state for display."""
         return "PARKED" if self.parked else self.state.name
 
     def death(self, reason: str) -> DeathCauseRecord:

@@ -44,7 +44,7 @@ class _Source(msgspec.Struct, eq=False):
     due_ms: float = 0.0
     """When to dial, also if there is a link."""
     dials: int = 0
-    """Since the last update."""
+    """The number of dials since the last update."""
 
 
 class Archive(FailsAlone):

@@ -62,7 +62,7 @@ class LogTails:
 
     def __init__(self) -> None:
         self.files: dict[str, Tail] = {}
-        """The one that changed last comes last."""
+        """The files, in the order of their last changes."""
         self.size_bytes = 0
         self.changes = 0
 

@@ -31,7 +31,7 @@ PR_SET_PDEATHSIG = 1
 POLL_S = 0.02
 OUTPUT_BYTES_MAX = 64 << 20
 STACKS_MAX = 20_000
-"""For all targets together. The rarest are dropped."""
+"""The most stacks for all targets together. The rarest are dropped."""
 THREADS_MAX = 200
 DEPTH_MAX = 200
 NAME_CHARS_MAX = 300

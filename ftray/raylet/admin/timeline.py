@@ -36,7 +36,7 @@ WORKER_PAUSES_MAX = 1_000
 REPLY_MS = 400.0
 _PAUSES = {"wait": "waiting", "fetch": "fetching"}
 _Span = tuple[str, float, float, str, str]
-"""As a worker gives it: kind, start, end, name and task id."""
+"""A span as a worker reports it: kind, start, end, name and task id."""
 _decode_events = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
 
@@ -61,7 +61,7 @@ class Timeline:
         self._reported: dict[Client, deque[_Span]] = {}
         """The latest of each live worker. They count once it is killed; until then it answers for itself."""
         self._events: deque[bytes] = deque(maxlen=EVENTS_MAX)
-        """As JSON: dicts take far more memory."""
+        """The task events of ended workers, as JSON, since dicts take far more memory."""
         self._exits: deque[dict[str, Any]] = deque(maxlen=EXITS_MAX)
         router.register_with_payload(ReportTimeline, self._on_report)
 

@@ -36,7 +36,7 @@ class _Run:
     """Fetches what one survey needs, and then calls `done`."""
 
     def __init__(
-        self, gcs: GcsClient, calls: NodeCalls, survey: Survey, patience_ms: float, done: Callable[[], None]
+        self, gcs: GcsClient, calls: NodeCalls, survey: Survey, timeout_ms: float, done: Callable[[], None]
     ) -> None:
         self._gcs = gcs
         self._calls = calls
@@ -45,7 +45,7 @@ class _Run:
         self._is_over = False
         self._unanswered = 0
         self._reads: list[int] = []
-        self._timer = gcs.reactor.call_later(patience_ms, partial(self._advance, is_last=True))
+        self._timer = gcs.reactor.call_later(timeout_ms, partial(self._advance, is_last=True))
         self._advance()
 
     def _advance(self, is_last: bool = False) -> None:

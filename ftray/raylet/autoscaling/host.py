@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.autoscaler")
 
 SPEC = kv_key(AUTOSCALER, AUTOSCALER_SPEC_KEY)
-"""As in `autoscaler/records.py`."""
+"""The table key of the cluster's specification."""
 RESTART_MS = 2_000.0
 STORE_WAIT_MS = 10_000.0
 

@@ -44,12 +44,12 @@ UNREPORTED_MAX = 2_048
 
 class KillCause(enum.Enum):
     ROUTINE = enum.auto()
-    """It is not needed, or its work was cancelled."""
+    """The worker is not needed, or its work was cancelled."""
     USER = enum.auto()
     """A user has killed its actor."""
     MEMORY = enum.auto()
     CRASHED = enum.auto()
-    """It seems to have died already."""
+    """The worker seems to have died already."""
 
 
 class Client:
@@ -74,7 +74,7 @@ class Client:
         self.log_to_driver = hello.log_to_driver
         self.explains_waits = hello.explains_waits
         self.generation = 0
-        """Of a successor, see `succession/logic/generations.py`."""
+        """The generation of a successor; see `succession/logic/generations.py`."""
         self.started_s = system.wall_time()
         self.job_id = b""
         self.exit_reason: str | None = None
@@ -85,19 +85,19 @@ class Client:
         """Why this node has killed it, if it has."""
         self.gone = False
         self.lease_id = 0
-        """Its current lease (task or actor), or 0."""
+        """The worker's current lease (task or actor), or 0."""
         self.since_ms = 0.0
-        """When it got that lease."""
+        """When the worker got that lease."""
         self.running = ""
         """The work that it reports running."""
         self.sealed: deque[bytes] = deque(maxlen=UNREPORTED_MAX)
-        """Its most recently stored objects. If it dies, their owners may not know of them."""
+        """The client's most recently stored objects. If it dies, their owners may not know of them."""
         self.class_names: dict[int, str] = {}
         """Names of its scheduling classes, for status and for errors."""
         self.spread: set[int] = set()
         """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
         self.takes_fences = False
-        """As in `LeaseDemand`."""
+        """The client has set `LeaseDemand.takes_fences`."""
         self.unused_revocations = 0
         """How often in a row it has lost leases before it had used them."""
         self.not_retriable: set[int] = set()

@@ -54,7 +54,7 @@ _CURSOR = re.compile(rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x
 """Escape sequences other than colours: they move the cursor, clear the screen, or set the title."""
 
 Line = tuple[int, str, int, str]
-"""As in `LogLines`: stream, name, pid, text."""
+"""A line as `LogLines` has it: stream, name, pid and text."""
 _JOB = re.compile(rb"[0-9a-f]{8}")
 
 
@@ -97,7 +97,7 @@ class LineSplitter:
     def __init__(self) -> None:
         self._rest = b""
         self.source = Source()
-        """From the last marker."""
+        """The source that the last marker has named."""
 
     def feed(self, data: bytes) -> list[tuple[Source, bytes]]:
         """The lines that `data` completes, without newlines, each with its source."""

@@ -130,7 +130,7 @@ class Services:
         raise TimeoutError("the node is stopping")
 
     async def in_thread_when_possible(self, function: Callable[..., T], *args: object) -> T:
-        """As `in_thread`, but retries until a thread can be started."""
+        """Works like `in_thread`, but retries until a thread can be started."""
         while True:
             try:
                 return await self.in_thread(function, *args)

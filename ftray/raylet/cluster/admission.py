@@ -139,7 +139,7 @@ def reachability_warning(own: str, other: str, reached: bool) -> str:
 
 
 def driver_reachability_error(own: str, other: str, reached: bool) -> str:
-    """As `reachability_warning`, for a driver's private node."""
+    """Works like `reachability_warning`, for a driver's private node."""
     if not reached:
         return (
             f"the cluster cannot connect back to this machine at {own.removeprefix('tcp:')}, which workers need for "

@@ -33,7 +33,7 @@ STORE_PAUSE_MS = Backoff(PAUSE_MS, 4_000.0)
 
 
 class _Requests:
-    """Those of one kind."""
+    """The requests of one kind."""
 
     def __init__(self, reactor: Reactor, gcs: GcsClient, clients: Clients, space: bool) -> None:
         self._reactor = reactor

@@ -215,7 +215,7 @@ class Jobs:
         self._gcs.read(Table.JOBS, job_id, read, immutable=True)  # the fields used here are immutable
 
     def find(self, job_id: bytes, then: Callable[[bool], None]) -> None:
-        """As `with_job`, and tells `then` whether the job is running."""
+        """Works like `with_job`, and tells `then` whether the job is running."""
         self.with_job(job_id, lambda: then((job := self._clients.jobs.get(job_id)) is not None and not job.ended))
 
     def end(self, job_id: bytes) -> None:

@@ -19,7 +19,7 @@ BATCH_MS = 3.0
 NODES_AT_ONCE = 8
 """Above this many nodes the delay grows in proportion, so each node receives reports at a constant rate."""
 NAMES_AT_ONCE = 50
-"""The same for the number of resource names; each placement group adds its own."""
+"""Above this many resource names the delay grows too; each placement group adds its own."""
 REPLY_MS = 200.0
 OPEN_MS = 800.0
 """The extra time for a reply if the link has yet to open."""
@@ -46,7 +46,8 @@ class LoadReports:
         self._heartbeats = Periodic(reactor, lambda: self.send(True), lambda: self._links and not status.stopping)
 
     def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
-        """As `request`. It links this node with all others, so it is for rare events and explicit queries."""
+        """Works like `request`, for all nodes. It links this node with all others, so it is for rare events and
+        explicit queries."""
         self.request(self._peers.alive, done, timeout_ms)
 
     def request(self, node_ids: Iterable[bytes], done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:

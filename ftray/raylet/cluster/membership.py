@@ -49,7 +49,7 @@ class Membership:
         incarnation: int = 1,
     ) -> None:
         self.registered = False
-        """It has registered at least once."""
+        """The node has registered at least once."""
         self.incarnation = incarnation
         """A node draws a new id at each start, so only `rejoin` increments this."""
         self._on_registered = on_registered

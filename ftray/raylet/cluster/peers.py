@@ -62,11 +62,11 @@ class Peer(msgspec.Struct, eq=False):
     address: str
     incarnation: int
     of_driver: bool = False
-    """It is a driver's private node."""
+    """The peer is a driver's private node."""
     link: Link | None = None
     """None while it is not open."""
     opening: bool = False
-    """It has just become linked, and nothing suggests that its link will fail to open."""
+    """The peer has just become linked, and nothing suggests that its link will fail to open."""
     needed_ms: float = -math.inf
     """When this node last needed it."""
     needs_us: bool = False
@@ -125,7 +125,7 @@ class PeerNodes:
         """This node's."""
         self.alive: dict[bytes, Peer] = {}
         self.domains = Domains()
-        """Also has this node's."""
+        """The failure domains of the live nodes, including this one."""
         self.linked: dict[bytes, Peer] = {}
         """The peers that this node dials and monitors, whether or not their links are open."""
         self.rejoined: dict[bytes, int] = {}
@@ -148,7 +148,7 @@ class PeerNodes:
         """Neither node needs the other any more."""
         self.on_connected: Event[[Peer]] = Event()
         self.on_disconnected: Event[[Peer]] = Event()
-        """Its link has closed, or has failed to open."""
+        """A peer's link has closed, or has failed to open."""
         self.on_suspect: Event[[Peer]] = Event()
         self.on_recovered: Event[[Peer]] = Event()
         self.on_suspects_changed: Event[[]] = Event()
@@ -226,7 +226,8 @@ class PeerNodes:
             link.send(message)
 
     def notify(self, node_id: bytes, message: Message, payload: bytes | bytearray | memoryview) -> None:
-        """As `reply`, but links the nodes if they are not, and then holds the message until the node has dialled."""
+        """Works like `reply`, but links the nodes if they are not, and then holds the message until the node has
+        dialled."""
         if (link := self.inbound.get(node_id)) is not None:
             link.send(message, payload)
         elif self.use(node_id) and (held := self._held.get(node_id)) is not None and len(held) < HELD_MESSAGES_MAX:
@@ -252,7 +253,7 @@ class PeerNodes:
         return peer.needed_ms >= since_ms or bool(peer.recent)
 
     def declare_need(self, node_id: bytes) -> bool:
-        """As `needs`, for a report to that node."""
+        """Works like `needs`, for a report to that node."""
         needed = self.needs(node_id)
         if (peer := self.linked.get(node_id)) is not None:
             peer.told_needed = needed

@@ -62,7 +62,7 @@ class ObjectMigration:
         self._received: dict[bytes, list[bytes]] = {}
         """Primary copies that this node has taken over, by the draining node that they came from."""
         self._from_dead: dict[bytes, bytes] = {}
-        """Those whose former node has died -> that node. No owner acknowledges these."""
+        """The received copies whose former node has died, each with that node. No owner acknowledges these."""
 
     def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         objects = {

@@ -51,8 +51,8 @@ log = logging.getLogger("ftray.raylet")
 CAUSE_WAIT_MS = 100
 """How long the death report of a restartable actor waits for the exit status."""
 GONE_WAIT_MS = 2_000
-"""The same for an actor that is not restarted (its callers get the cause) or was being stopped (the GCS needs
-certainty, not speed)."""
+"""How long the death report waits for an actor that is not restarted (its callers get the cause) or was being stopped
+(the GCS needs certainty, not speed)."""
 CONSTRUCTOR_WAIT_MS = 200
 """How long the constructor of an actor that is no longer needed may go on, so that its error is not cut off."""
 RESTART_WAIT_MS = 30_000
@@ -89,16 +89,16 @@ class HostedActor:
         self.stage = Stage.QUEUED
         self.durable = False
         self.must_stay = False
-        """It is detached, but a drain ends it (`ActorCreation.ends_with_node`)."""
+        """The actor is detached, but a drain ends it (`ActorCreation.ends_with_node`)."""
         self.lease_id = 0
         self.worker_id = b""
         self.num_cpus = cpus_of(message.resources)
         self.gpus: tuple[int, ...] = ()
         self.environment: Environment | None = None
         self.stopping = ""
-        """Why it is being stopped, if it is."""
+        """Why the actor is being stopped, if it is."""
         self.moving = ""
-        """Why it is moving to another node, if it is."""
+        """Why the actor is moving to another node, if it is."""
 
 
 class Actors:
@@ -126,10 +126,10 @@ class Actors:
         self._start_failures = StartFailures(gcs)
         self.hosted: dict[tuple[bytes, int], HostedActor] = {}
         self._incarnations: dict[bytes, dict[int, HostedActor]] = {}
-        """The same by actor and incarnation."""
+        """The hosted actors, by actor id and incarnation."""
         self._in_worker: dict[bytes, HostedActor] = {}
         self._starting_over: dict[bytes, HostedActor] = {}
-        """By the id of the worker that must end first."""
+        """The actors that start over, by the id of the worker that must end first."""
         self._ending: dict[tuple[bytes, int], None] = {}
         """Incarnations whose worker is gone, until the GCS has acknowledged the report."""
         self._expected: set[tuple[bytes, int]] = set()

@@ -86,7 +86,7 @@ class ClusterDemand:
         self._own_changed = False
         """The view is updated lazily, since that is costly with many placement groups."""
         self._has_news = False
-        """Since the last division."""
+        """Something has changed since the last division of the demand."""
         self._written_off: dict[bytes, list[tuple[bytes, int]]] = {}
         """Unreachable node -> (client, lease). These are still reported as held, so that the node kills their workers
         on request and does not treat them as idle."""

@@ -82,7 +82,7 @@ class Preloading:
         self.uses: dict[bytes, Use] = {}
         """The latest of each worker."""
         self.pids: dict[int, int] = {}
-        """Those of the library servers that have imported something, by their id."""
+        """The process ids of the library servers that have imported something, by server id."""
         self._importers: dict[bytes, Profile] = {}
         """The live workers that have imported libraries, or were forked with them."""
         self._importing: set[bytes] = set()

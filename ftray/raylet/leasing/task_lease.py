@@ -18,11 +18,11 @@ class Stage(enum.Enum):
     FENCED = enum.auto()
     """No further task of it starts."""
     REVOKED = enum.auto()
-    """Its resources are free, and its owner's demand is set aside."""
+    """The lease's resources are free, and its owner's demand is set aside."""
     ACKNOWLEDGED = enum.auto()
-    """Its owner knows of the revocation, and still expects replies."""
+    """The lease's owner knows of the revocation, and still expects replies."""
     RETURNED = enum.auto()
-    """Its resources are free, and it ends when its worker responds."""
+    """The lease's resources are free, and it ends when its worker responds."""
 
 
 NEXT_STAGES = {
@@ -57,23 +57,23 @@ class TaskLease(msgspec.Struct, eq=False):
     class_id: int
     job_id: bytes
     retriable: bool
-    """Its tasks may be retried if the memory monitor kills the worker."""
+    """The lease's tasks may be retried if the memory monitor kills the worker."""
     num_cpus: float
     gpus: tuple[int, ...]
-    """Its device numbers."""
+    """The lease's device numbers."""
     environment: Environment | None
     heap_bytes: int = 0
     """The size that it was admitted by, if any."""
     worker_id: bytes = b""
     is_granted: bool = False
-    """It has been sent to its owner."""
+    """The lease has been sent to its owner."""
     base_bytes: int = 0
     """The smallest size of its worker since then; 0 if unknown."""
     peak_bytes: int = 0
     """The largest growth beyond that."""
     reported_bytes: int = 0
     scoreboard: Scoreboard | None = None
-    """That of its worker, if the lease can be fenced."""
+    """The scoreboard of the lease's worker, if the lease can be fenced."""
     backfill_ms: float = 0.0
     stage: Stage = Stage.OPEN
     seen_started: int = 0

@@ -181,11 +181,11 @@ class WorkerSetups:
         return leases
 
     def is_under_way(self, worker: Client) -> bool:
-        """Whether it is applying its environment."""
+        """Whether the worker is applying its environment."""
         return worker.worker_id in self._setups
 
     def is_abandoned(self, worker: Worker) -> bool:
-        """Whether it is being set up for a lease that is no longer wanted."""
+        """Whether the worker is being set up for a lease that is no longer wanted."""
         setup = self._setups.get(worker.worker_id)
         return setup is not None and setup.lease is None and not worker.dedicated
 

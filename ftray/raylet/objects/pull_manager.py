@@ -146,7 +146,7 @@ class PullManager:
         self._queue = PullQueue(store.arena.size_bytes // STORE_SHARE)
         self._places: dict[bytes, RemoteLocation] = {}
         self._requests: dict[bytes, list[_Request]] = {}
-        """By client."""
+        """The pending requests, by client."""
         self._fetching: dict[int, bytes] = {}
         """Pull number -> the object that awaits space or is being fetched."""
         self._numbers: dict[bytes, int] = {}
@@ -320,7 +320,8 @@ class PullManager:
         self._forward_free(owner, {}, object_ids)
 
     def _free_here(self, owner: bytes, object_ids: Collection[bytes], attempt: int = -1) -> None:
-        """Also ends their take-overs, which would leave a primary that nothing frees. Such a copy is of attempt 0."""
+        """Frees objects on this node, and ends their take-overs, which would leave a primary that nothing frees. Such a
+        copy is of attempt 0."""
         if attempt <= 0 and (pulls := self._queue.pulls):
             for object_id in [x for x in object_ids if x in pulls]:
                 for request in list(pulls[object_id].wanted_by) if object_id in pulls else ():

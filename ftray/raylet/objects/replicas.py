@@ -100,7 +100,7 @@ class Replicas:
         self._plan_soon()
 
     def free(self, client: Client, message: FreeObjects) -> None:
-        """As `PullManager.free`, and also frees the copies that are kept."""
+        """Works like `PullManager.free`, and also frees the copies that are kept."""
         if message.nodes:
             check_positions(message.nodes, message.object_ids)
         if self._logic.sets and message.attempt < 0:

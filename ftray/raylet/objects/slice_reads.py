@@ -107,7 +107,7 @@ class SliceReads:
                     self._store.damaged(object_id, why)
 
     def _read_pinned(self, message: m.ReadSlices, pinned: m.ObjectsPinned, damaged: dict[bytes, str]) -> Answer:
-        """In a thread."""
+        """Reads slices of pinned containers. Runs in a thread."""
         found = read_pinned(self._store.arena.fd, message.wanted, pinned.places, pinned.files, pinned.lost)
         damaged.update(found.damaged)
         if found.lost:

@@ -310,7 +310,7 @@ class StoreService:
         return set(self._remote_owners.values()) - {b""}
 
     def current_owner_nodes(self) -> list[bytes]:
-        """As `owner_nodes`, without owners whose objects have all gone."""
+        """Works like `owner_nodes`, without owners whose objects have all gone."""
         self._catch_up()
         return [at for owner in self.table.owners() if (at := self._remote_owners.get(owner))]
 
@@ -504,7 +504,8 @@ class StoreService:
         return object_id in self.table
 
     def has_copy(self, object_id: bytes, is_named: bool) -> bool:
-        """As `has`, but a result in doubt counts only for a request that names this node (`unreported_results.py`)."""
+        """Works like `has`, but a result in doubt counts only for a request that names this node
+        (`unreported_results.py`)."""
         return self.has(object_id) and (is_named or not self.table.is_in_doubt(object_id))
 
     @property
@@ -532,7 +533,7 @@ class StoreService:
         return most - self.table.file_bytes if most else float("inf")
 
     def capacity_and_free(self) -> tuple[int, int]:
-        """In bytes. Copies that can be evicted count as free."""
+        """The store's capacity and free space, in bytes. Copies that can be evicted count as free."""
         stats = self.table.stats()
         return stats.capacity_bytes, stats.capacity_bytes - stats.pinned_bytes
 

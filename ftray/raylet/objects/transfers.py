@@ -61,10 +61,10 @@ class Fetched(NamedTuple):
     """The file's checksum, if it is a file."""
     error: str = ""
     cancelled: bool = False
-    """It is no longer wanted, or must restart."""
+    """The transfer is no longer wanted, or must restart."""
     kept: bool = False
-    """It is only paused: the source is lost, and the received data is kept. `fetch` resumes it from another source;
-    `cancel` abandons it."""
+    """The transfer is only paused: the source is lost, and the received data is kept. `fetch` resumes it from another
+    source; `cancel` abandons it."""
     unreachable: bool = False
     """The network is at fault, so the source may still have a good copy."""
     disk_errno: int = 0
@@ -78,7 +78,7 @@ class Requested(NamedTuple):
     object_id: bytes
     node_id: bytes
     near: bool = False
-    """It is on this machine."""
+    """The requester is on this machine."""
     origin: bytes = b""
     """The node that redirected it here, unless that is this one."""
     tried: tuple[bytes, ...] = ()
@@ -90,7 +90,7 @@ class Sent(NamedTuple):
 
     number: int
     damaged: bool = False
-    """Its file was damaged."""
+    """The object's file was damaged."""
 
 
 class Source(NamedTuple):

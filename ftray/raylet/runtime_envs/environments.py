@@ -53,7 +53,7 @@ class Part:
         self.folder = folder
         self.ready = False
         self.bytes = 0
-        """Its size; for a package, the packed size as an estimate."""
+        """The part's size; for a package, the packed size as an estimate."""
         self.users = 0
         """The number of held environments that use it."""
         self.waiters: list[Done] = []

@@ -53,7 +53,7 @@ class Layer:
         ]
         self._placeholders: list[Path] = []
         self.node_distributions: dict[str, metadata.Distribution] = {}
-        """By normalized name."""
+        """The node's installed distributions, by normalized name."""
 
     def create(self) -> None:
         self.folder.parent.mkdir(mode=0o700, exist_ok=True)

@@ -123,7 +123,7 @@ def describe_exit(record: DeathCauseRecord) -> str:
 
 
 def describe_death(record: DeathCauseRecord) -> str:
-    """The same, with what the process ran and why it ended."""
+    """Describes a death, with what the process ran and why it ended."""
     doing = f" while running {record.what}" if record.what else ""
     return f"{describe_exit(record)}{doing}" + (f": {record.reason}" if record.reason else "")
 

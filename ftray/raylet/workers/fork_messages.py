@@ -62,7 +62,7 @@ class Reaped(msgspec.Struct, array_like=True, tag=5):
     pid: int
     status: int
     left_processes: bool = False
-    """It has exited by itself, and processes that it had started outside its group still run."""
+    """The worker has exited by itself, and processes that it had started outside its group still run."""
 
 
 class Load(msgspec.Struct, array_like=True, tag=8):
@@ -93,7 +93,7 @@ class ServerGone(msgspec.Struct, array_like=True, tag=11):
     unsafe: str = ""
     """The module whose import made forking unsafe, if that is the reason."""
     is_stale: bool = False
-    """Its libraries have changed on disk."""
+    """The server's libraries have changed on disk."""
 
 
 Request = Fork | Kill | End | Terminating | Load | StopServer

@@ -39,7 +39,7 @@ _fillers = [b""]
 
 
 class ServerStart(msgspec.Struct):
-    """For a server in another interpreter."""
+    """The start parameters of a server in another interpreter."""
 
     first: Load
     fd: int

@@ -21,7 +21,7 @@ from ftray.wire.reactor import Reactor
 CAUSE_MS = 20
 """The longest wait for the cause. A process is usually reaped a millisecond after its connections close."""
 ASK_CAUSE_MS = 500
-"""The same for `GetDeathCause`."""
+"""The longest wait for the cause when a client has sent `GetDeathCause`."""
 
 
 class Liveness:

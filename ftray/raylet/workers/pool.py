@@ -55,7 +55,7 @@ OWNERS_MIN, OWNERS_PER_CPU = 8, 2
 """The number of owning workers at which the pool starts to reuse them."""
 SPARE_KEEPERS_MAX = 16
 """The most workers that stay for objects whose borrowers are unknown."""
-CROWD = 8
+IDLE_SURPLUS_MAX = 8
 """Idle workers beyond twice the warm count plus this exit without waiting for the idle timeout."""
 
 
@@ -87,11 +87,11 @@ class Worker(msgspec.Struct, eq=False):
     environment: str = ""
     """The key of its applied or pending runtime environment; meaningless while it is fresh."""
     dedicated: bool = False
-    """It is an actor, or about to become one."""
+    """The worker is an actor, or about to become one."""
     blocked: bool = False
-    """It waits in `get` and has lent its CPU."""
+    """The worker waits in `get` and has lent its CPU."""
     owns: bool = False
-    """It owns something that others need."""
+    """The worker owns something that others need."""
     libraries: Libraries = Libraries.NONE
     is_used: bool = False
 
@@ -113,7 +113,7 @@ class Request(NamedTuple):
     preload: Hashable = None
     """If set, a new worker for it comes from a library server. The shell chooses that by this value."""
     barred: bool = False
-    """It must not get a preloaded worker."""
+    """The request must not get a preloaded worker."""
 
     @property
     def accepted(self) -> Libraries:
@@ -420,17 +420,17 @@ class WorkerPool:
         found: list[bytes] = []
         if surplus > 0:
             due = now_ms - self._idle_kill_ms
-            crowd = clean - 2 * self._keep - CROWD
+            excess = clean - 2 * self._keep - IDLE_SURPLUS_MAX
             old = [
                 worker
                 for worker in self.workers.values()
-                if worker.state is State.IDLE and not worker.owns and (worker.since_ms <= due or crowd > 0)
+                if worker.state is State.IDLE and not worker.owns and (worker.since_ms <= due or excess > 0)
             ]
             spares = [self._spare(key) for key in self.spares]
             old = [worker for worker in old if worker not in spares]
             old.sort(key=lambda worker: worker.since_ms)
             for worker in old:
-                if len(found) == surplus or (worker.since_ms > due and len(found) >= crowd):
+                if len(found) == surplus or (worker.since_ms > due and len(found) >= excess):
                     break
                 if not worker.job_id:
                     if fresh_surplus <= 0:

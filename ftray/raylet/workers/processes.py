@@ -59,7 +59,7 @@ class Process(msgspec.Struct, eq=False):
         return list(self.logs.tail) if self.logs is not None else []
 
     def running(self) -> str:
-        """Its last task, according to its log markers."""
+        """The process's last task, according to its log markers."""
         if self.logs is None:
             return ""
         out, err = self.logs.streams
