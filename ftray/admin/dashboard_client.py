@@ -26,7 +26,7 @@ CONNECT_TIMEOUT_S = 3.0
 REPLY_TIMEOUT_S = 15.0
 """Longer than a head waits for the GCS."""
 GREETING_TIMEOUT_S = 5.0
-PATIENCE_S = 60.0
+RETRY_FOR_S = 60.0
 """How long requests are repeated once a head has responded: dashboards restart, and heads elect a leader."""
 RETRY_S = 0.2
 NOT_HTTP = "if that is a head's own port, leave out http://, or give its dashboard's port, 8265 by default"
@@ -63,13 +63,13 @@ class Transport:
             trust_env=not any(is_on_loopback(each.url) for each in servers),  # A proxy would see the token.
             limits=httpx.Limits(max_keepalive_connections=0),  # Users of Ray's client never close it.
         )
-        self._patience_s = 0.0
+        self._retry_for_s = 0.0
         version = self.json("GET", "/api/version", params={"dashboards": "1"}, timeout_s=GREETING_TIMEOUT_S)
         if not isinstance(version, dict) or "version" not in version:
             raise ClusterNotFoundError(f"the server at {self.url} is not a dashboard: check the address")
         self.version = str(version["version"])
         self._servers = self._servers + further_servers(servers, self._servers[0], version.get("dashboards", ()))
-        self._patience_s = PATIENCE_S
+        self._retry_for_s = RETRY_FOR_S
         self.heads: list[str] = version.get("heads", [])
         """The heads' TCP endpoints."""
         self.no_leader: str = version.get("no_leader", "")
@@ -82,7 +82,7 @@ class Transport:
 
     def stop_waiting(self) -> None:
         """From now on each request is tried once at each server."""
-        self._patience_s = 0.0
+        self._retry_for_s = 0.0
 
     @property
     def url(self) -> str:
@@ -109,24 +109,20 @@ class Transport:
             servers = self._servers
             refusal: AuthenticationError | None = None
             for index, server in enumerate(servers):
-                headers = {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
                 try:
                     response = self._http.request(
-                        method, server.url + path, headers=headers, timeout=timeout, **options
+                        method, server.url + path, headers=self._headers_for(server), timeout=timeout, **options
                     )
                 except (httpx.TransportError, httpx.InvalidURL) as error:
                     if (mistrust := _tls_failure(server, error)) is not None:
                         refusal = mistrust
                         continue
-                    why = str(error) or type(error).__name__
-                    if isinstance(error, httpx.RemoteProtocolError | httpx.ReadError) and not self._patience_s:
-                        why = f"{why.rstrip('.')}; {NOT_HTTP}"
-                    failures.append(f"{server.url} ({why})")
+                    failures.append(self._describe_failure(server, error))
                     continue
                 if response.status_code in _UNAVAILABLE:
                     failures.append(f"{server.url} ({_reason(response)})")
-                    if self._patience_s and not unavailable:
-                        log.warning("waiting up to %g s more for the heads: %s", self._patience_s, failures[-1])
+                    if self._retry_for_s and not unavailable:
+                        log.warning("waiting up to %g s more for the heads: %s", self._retry_for_s, failures[-1])
                     unavailable = failures[-1]
                 elif response.status_code == 401:
                     refusal = self._refusal(server)
@@ -135,17 +131,21 @@ class Transport:
                     if response.status_code not in (200, allowed):
                         raise refused(response.status_code, _reason(response))
                     return response
-            if refusal is not None and (not failures or not self._patience_s):
+            if refusal is not None and (not failures or not self._retry_for_s):
                 raise refusal
-            deadline = deadline or time.monotonic() + self._patience_s
-            if time.monotonic() >= deadline and unavailable in failures:
-                why = unavailable.replace(f". {MAJORITY_REMEDY}", "")
-                raise ClusterNotFoundError(f"a dashboard responds, but its heads do not: {why}. {MAJORITY_REMEDY}")
+            deadline = deadline or time.monotonic() + self._retry_for_s
             if time.monotonic() >= deadline:
-                raise ClusterNotFoundError(
-                    f"no dashboard responds at {', '.join(failures)}: check the address, and that the heads are running"
-                )
+                raise _not_found(failures, unavailable)
             time.sleep(RETRY_S)
+
+    def _headers_for(self, server: Server) -> dict[str, str]:
+        return {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
+
+    def _describe_failure(self, server: Server, error: Exception) -> str:
+        why = str(error) or type(error).__name__
+        if isinstance(error, httpx.RemoteProtocolError | httpx.ReadError) and not self._retry_for_s:
+            why = f"{why.rstrip('.')}; {NOT_HTTP}"
+        return f"{server.url} ({why})"
 
     def _refusal(self, server: Server) -> AuthenticationError:
         what = "refused the token" if server.token or self._authorized else "needs the cluster's token"
@@ -188,6 +188,16 @@ def _reason(response: httpx.Response) -> str:
         return str(response.json()["error"])
     except (ValueError, KeyError, TypeError):
         return visible(response.text, 500)
+
+
+def _not_found(failures: list[str], unavailable: str) -> ClusterNotFoundError:
+    """`unavailable` is the last failure of a dashboard that has responded without its heads, if there was one."""
+    if unavailable in failures:
+        why = unavailable.replace(f". {MAJORITY_REMEDY}", "")
+        return ClusterNotFoundError(f"a dashboard responds, but its heads do not: {why}. {MAJORITY_REMEDY}")
+    return ClusterNotFoundError(
+        f"no dashboard responds at {', '.join(failures)}: check the address, and that the heads are running"
+    )
 
 
 def _tls_failure(server: Server, error: BaseException | None) -> TlsError | None:

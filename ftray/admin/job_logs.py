@@ -111,6 +111,11 @@ class JobLogs:
             return None
         if ended and not is_complete():
             pieces += self._tail(job, attempt, offset)
+        return self._earliest(pieces, offset)
+
+    @staticmethod
+    def _earliest(pieces: list[_Piece], offset: int) -> _Piece:
+        """The earliest piece with data, or an empty one."""
         found = [piece for piece in pieces if piece.data]
         nothing = _Piece(offset, b"", 0 if pieces or offset else -1)
         return min(found, key=lambda piece: (piece.offset, -len(piece.data)), default=nothing)

@@ -12,7 +12,7 @@ import builtins
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from glob import escape
@@ -112,24 +112,8 @@ class ClusterLogs:
             raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
         matches = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
         nodes = [each for each in matches if each.state is NodeState.ALIVE]
-        remote = [each for each in nodes if each.node_id.hex() != self._local_id]
-        queries = [(each.endpoint, ListLogs(glob)) for each in remote]
-        replies = dict(zip((each.node_id for each in remote), self._connection.ask(queries, self._timeout_s)))
-        listing = LogListing([], [], {})
-        for record in nodes:
-            where = {"node_id": record.node_id.hex(), "hostname": record.hostname}
-            reply = replies.get(record.node_id)
-            if reply is not None and reply.error:
-                listing.unanswered.append({**where, "error": reply.error})
-                continue
-            folder = self._local_folder
-            answer: LogFiles = (
-                reply.answer() if reply is not None else {"directory": folder, "files": list_files(folder)}
-            )
-            listing.directories[where["node_id"]] = answer["directory"]
-            listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
+        listing, silent = self._list_live(nodes, glob)
         dead = {each.node_id.hex(): each for each in matches if each.state is not NodeState.ALIVE}
-        silent = [each.endpoint for each in remote if replies[each.node_id].error]
         archive = ArchiveReader(self._connection, self._records, silent)
         copies = archive.files([*dead], glob)
         if node is not None and not (nodes or copies or archive.files([*dead], "*")):
@@ -146,6 +130,26 @@ class ClusterLogs:
             for copy in sorted(copies, key=lambda each: each.node_id)
         )
         return listing
+
+    def _list_live(self, nodes: Sequence[NodeRecord], glob: str) -> tuple[LogListing, Sequence[str]]:
+        """The files of live nodes, and the endpoints of those that did not answer."""
+        remote = [each for each in nodes if each.node_id.hex() != self._local_id]
+        queries = [(each.endpoint, ListLogs(glob)) for each in remote]
+        replies = dict(zip((each.node_id for each in remote), self._connection.ask(queries, self._timeout_s)))
+        listing = LogListing([], [], {})
+        for record in nodes:
+            where = {"node_id": record.node_id.hex(), "hostname": record.hostname}
+            reply = replies.get(record.node_id)
+            if reply is not None and reply.error:
+                listing.unanswered.append({**where, "error": reply.error})
+                continue
+            folder = self._local_folder
+            answer: LogFiles = (
+                reply.answer() if reply is not None else {"directory": folder, "files": list_files(folder)}
+            )
+            listing.directories[where["node_id"]] = answer["directory"]
+            listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
+        return listing, [each.endpoint for each in remote if replies[each.node_id].error]
 
     def find(
         self,

@@ -28,80 +28,21 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
     the first node's `answer`, and `nodes` has them for all. `complete`: every live node has answered.
     """
     answers = (answer, *others)
-    processes = {x["worker_id"]: {**x, "node_id": each["node_id"]} for each in answers for x in each["processes"]}
-    known = {worker_id: row["answer"] for worker_id, row in processes.items() if row["answer"] is not None}
-    stored = {worker_id: set(reply["stored"]) for worker_id, reply in known.items()}
-    expected = {worker_id: set(reply.get("expected", ())) for worker_id, reply in known.items()}
-    pinned = {worker_id: set(reply["pinned"]) for worker_id, reply in known.items()}
-    holders: dict[str, dict[str, dict[str, Any]]] = {}
-    sizes: dict[str, dict[str, Any]] = {}
-    for worker_id, reply in known.items():
-        name = name_of(processes[worker_id])
-        for row in reply["rows"]:
-            object_id = row["object_id"]
-            _hold(holders, object_id, name, row["reasons"], row["owned"], row["site"])
-            if row["owned"] or object_id not in sizes:
-                sizes[object_id] = {
-                    "object_id": object_id,
-                    "size_bytes": row["size_bytes"],
-                    "where": row["state"],
-                    "owner": row["owner"],
-                }
-    problems: list[dict[str, Any]] = []
-    pinned_bytes = reachable_bytes = 0
-    in_store: set[str] = set()
-    copies: Counter[str] = Counter()
-    for row in [row for each in answers for row in each["objects"]]:
-        object_id = row["object_id"]
-        owner = row["owner"]
-        state = row["state"]
-        where = "disk" if state in ("spilled", "lost") else "store"
-        if row["primary"] or object_id not in in_store:
-            sizes[object_id] = {"object_id": object_id, "size_bytes": row["size"], "where": where, "owner": owner}
-        in_store.add(object_id)
-        for client, count in row["pins"].items():
-            name = name_of(processes[client]) if client in processes else f"process {client[:12]}, which is gone"
-            _hold(holders, object_id, name, [f"mapped {count} times" if count > 1 else "mapped"])
-            knows = client not in pinned or object_id in pinned[client] or state in SHOWN_STATES
-            if client not in processes or not knows:
-                problems.append(_problem("stray pin", row, f"{name} holds a pin that it has no record of"))
-        if not row["primary"]:
-            _hold(holders, object_id, "the store", ["cached, or let go and still looked into"])
-            continue
-        if state in SHOWN_STATES:
-            continue
-        pinned_bytes += row["size"]
-        copies[object_id] += state != "lost"
-        if owner not in processes and complete:
-            problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is dead"))
-        elif owner not in stored:
-            reachable_bytes += row["size"]  # the owner did not answer; assume that it knows the object
-        elif object_id in stored[owner] or object_id in expected[owner]:
-            reachable_bytes += row["size"]
-        else:
-            problems.append(_problem("unreachable", row, f"its owner {name_of(processes[owner])} has no record of it"))
-    for worker_id, counted_on in stored.items() if complete else ():
-        for object_id in sorted(counted_on - in_store):
-            row = {"object_id": object_id, "size": 0}
-            text = f"{name_of(processes[worker_id])} references it, but it is not in the store of any node"
-            problems.append(_problem("lost", row, text))
-    objects = [
-        {
-            **each,
-            "owner": name_of(processes[each["owner"]]) if each["owner"] in processes else each["owner"][:12],
-            "copies": copies[object_id],
-            "holders": list(holders.get(object_id, {}).values()),
-        }
-        for object_id, each in sizes.items()
-    ]
-    objects.sort(key=lambda each: -each["size_bytes"])
+    join = _Join({x["worker_id"]: {**x, "node_id": each["node_id"]} for each in answers for x in each["processes"]})
+    join.add_references()
+    for each in answers:
+        for row in each["objects"]:
+            join.add_stored(row, complete)
+    if complete:
+        join.find_lost()
+    objects = join.objects()
     return {
         "node_id": answer["node_id"],
         "store": answer["store"],
         "monitor": answer.get("monitor", {}),
         "nodes": [{"node_id": x["node_id"], "store": x["store"], "monitor": x.get("monitor", {})} for x in answers],
-        "pinned_bytes": pinned_bytes,
-        "reachable_bytes": reachable_bytes,
+        "pinned_bytes": join.pinned_bytes,
+        "reachable_bytes": join.reachable_bytes,
         "processes": [
             {
                 "process": name_of(row),
@@ -112,12 +53,97 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
                 "error": row["error"],
                 **(row["answer"] or {}).get("totals", {}),
             }
-            for row in processes.values()
+            for row in join.processes.values()
         ],
         "objects": objects,
-        "objects_total": max(len(objects), sum(reply["totals"]["owned"] for reply in known.values())),
-        "problems": problems,
+        "objects_total": max(len(objects), sum(reply["totals"]["owned"] for reply in join.known.values())),
+        "problems": join.problems,
     }
+
+
+class _Join:
+    """Joins the processes' references with the stores' objects. `processes` has each one's row, by worker id."""
+
+    def __init__(self, processes: dict[str, dict[str, Any]]) -> None:
+        self.processes = processes
+        self.known = {worker_id: row["answer"] for worker_id, row in processes.items() if row["answer"] is not None}
+        """The answers of the processes that gave one."""
+        self.problems: list[dict[str, Any]] = []
+        self.pinned_bytes = 0
+        self.reachable_bytes = 0
+        self._stored = {worker_id: set(reply["stored"]) for worker_id, reply in self.known.items()}
+        self._expected = {worker_id: set(reply.get("expected", ())) for worker_id, reply in self.known.items()}
+        self._pinned = {worker_id: set(reply["pinned"]) for worker_id, reply in self.known.items()}
+        self._holders: dict[str, dict[str, dict[str, Any]]] = {}
+        self._sizes: dict[str, dict[str, Any]] = {}
+        self._in_store: set[str] = set()
+        self._copies: Counter[str] = Counter()
+
+    def add_references(self) -> None:
+        for worker_id, reply in self.known.items():
+            name = name_of(self.processes[worker_id])
+            for row in reply["rows"]:
+                object_id = row["object_id"]
+                _hold(self._holders, object_id, name, row["reasons"], row["owned"], row["site"])
+                if row["owned"] or object_id not in self._sizes:
+                    self._describe(object_id, row["size_bytes"], row["state"], row["owner"])
+
+    def add_stored(self, row: dict[str, Any], complete: bool) -> None:
+        """Adds one store's copy of an object."""
+        object_id = row["object_id"]
+        if row["primary"] or object_id not in self._in_store:
+            where = "disk" if row["state"] in ("spilled", "lost") else "store"
+            self._describe(object_id, row["size"], where, row["owner"])
+        self._in_store.add(object_id)
+        self._add_pins(row)
+        if not row["primary"]:
+            _hold(self._holders, object_id, "the store", ["cached, or let go and still looked into"])
+        elif row["state"] not in SHOWN_STATES:
+            self._add_primary(row, complete)
+
+    def _describe(self, object_id: str, size_bytes: int, where: str, owner: str) -> None:
+        self._sizes[object_id] = {"object_id": object_id, "size_bytes": size_bytes, "where": where, "owner": owner}
+
+    def _add_pins(self, row: dict[str, Any]) -> None:
+        object_id = row["object_id"]
+        for client, count in row["pins"].items():
+            process = self.processes.get(client)
+            name = f"process {client[:12]}, which is gone" if process is None else name_of(process)
+            _hold(self._holders, object_id, name, [f"mapped {count} times" if count > 1 else "mapped"])
+            knows = client not in self._pinned or object_id in self._pinned[client] or row["state"] in SHOWN_STATES
+            if process is None or not knows:
+                self.problems.append(_problem("stray pin", row, f"{name} holds a pin that it has no record of"))
+
+    def _add_primary(self, row: dict[str, Any], complete: bool) -> None:
+        object_id = row["object_id"]
+        owner = row["owner"]
+        self.pinned_bytes += row["size"]
+        self._copies[object_id] += row["state"] != "lost"
+        if owner not in self.processes and complete:
+            self.problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is dead"))
+        elif owner not in self._stored:
+            self.reachable_bytes += row["size"]  # The owner did not answer. Assume that it knows the object.
+        elif object_id in self._stored[owner] or object_id in self._expected[owner]:
+            self.reachable_bytes += row["size"]
+        else:
+            text = f"its owner {name_of(self.processes[owner])} has no record of it"
+            self.problems.append(_problem("unreachable", row, text))
+
+    def find_lost(self) -> None:
+        for worker_id, counted_on in self._stored.items():
+            for object_id in sorted(counted_on - self._in_store):
+                text = f"{name_of(self.processes[worker_id])} references it, but it is not in the store of any node"
+                self.problems.append(_problem("lost", {"object_id": object_id, "size": 0}, text))
+
+    def objects(self) -> list[dict[str, Any]]:
+        """A row for each object, largest first."""
+        rows = []
+        for object_id, each in self._sizes.items():
+            process = self.processes.get(each["owner"])
+            owner = each["owner"][:12] if process is None else name_of(process)
+            holders = list(self._holders.get(object_id, {}).values())
+            rows.append({**each, "owner": owner, "copies": self._copies[object_id], "holders": holders})
+        return sorted(rows, key=lambda row: -row["size_bytes"])
 
 
 def confirmed(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:

@@ -105,18 +105,13 @@ class ClusterState:
     def get(self, kind: str, identifier: str) -> Row:
         """The `row` with this id, name or unique id prefix, or None. An object has `rows`, one per reference."""
         kind = kind.replace("-", "_")
-        id_key, _, name_key = kind_of(kind)
+        id_key = kind_of(kind).id_key
         if not isinstance(identifier, str) or not 0 < len(identifier) <= VALUE_CHARS_MAX:
             raise ValueError(f"an id must be text of 1 to {VALUE_CHARS_MAX:,} characters, not {identifier!r:.100}")
         prefix, short, suffix = identifier.lower().encode(errors="replace").decode().partition("..")  # as in tables
         answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
         listed = answer.pop("rows")
-        found = [row for row in listed if name_key and row[name_key] == identifier]
-        if kind == "nodes":
-            found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
-        if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
-            found = [row for row in found if row["type"] == "SUBMISSION"]
-        found = [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
+        found = _named(kind, listed, identifier)
         found = found or [x for x in listed if str(x[id_key]).startswith(prefix) and str(x[id_key]).endswith(suffix)]
         ids = list(dict.fromkeys(str(row[id_key]) for row in found))
         if len(ids) > 1:
@@ -350,6 +345,17 @@ class ClusterState:
 
 def _matching(found: Rows, filters: Sequence[Filter]) -> Rows:
     return [row for row in found if all(_admits(each, row) for each in filters)]
+
+
+def _named(kind: str, listed: Rows, identifier: str) -> Rows:
+    """The live rows with this name, or else the last row that had it."""
+    name_key = kind_of(kind).name_key
+    found = [row for row in listed if name_key and row[name_key] == identifier]
+    if kind == "nodes":
+        found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
+    if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
+        found = [row for row in found if row["type"] == "SUBMISSION"]
+    return [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
 
 
 def _admits(condition: Filter, row: Row) -> bool:

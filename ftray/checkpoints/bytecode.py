@@ -77,8 +77,6 @@ def _summarize(code: CodeType) -> Summary:
     arguments = code.co_argcount + code.co_kwonlyargcount
     flags = [name for bit, name in dis.COMPILER_FLAG_NAMES.items() if code.co_flags & bit and name in _MEANINGFUL]
     parts: list[Any] = [code.co_argcount, code.co_posonlyargcount, code.co_varnames[:arguments], flags]
-    reads: set[tuple[str, ...]] = set()
-    imports: set[Import] = set()
     strings: set[str] = set()
     inners: list[Summary] = []
     for index, step in enumerate(steps):
@@ -86,20 +84,34 @@ def _summarize(code: CodeType) -> Summary:
         if step.opcode in _JUMPS:
             operand = bisect_left(offsets, step.argval)
         elif step.opcode in _CONSTANTS:
-            constant = code.co_consts[step.arg]
-            if type(constant) is CodeType:
-                inners.append(inner := summarize(constant))
-                reads.update(inner.reads)
-                imports.update(inner.imports)
-                strings.update(inner.strings)
-                operand = inner.digest
-            elif steps[index + 1 : index + 2] and steps[index + 1].argval == "__firstlineno__":
-                operand = None
-            else:
-                operand = _text(constant, strings)
+            operand = _constant(code.co_consts[step.arg], steps[index + 1 : index + 2], inners, strings)
         elif step.opcode in _NAMED:
             operand = step.argval
         parts.append((step.opname, operand))
+    for entry in bytecode.exception_entries:
+        parts.append([bisect_left(offsets, offset) for offset in (entry.start, entry.end, entry.target)])
+    digest = blake2b(ascii(parts).encode(), digest_size=16).digest()
+    return _summary(code, steps, digest, strings, inners)
+
+
+def _constant(constant: Any, following: list[dis.Instruction], inners: list[Summary], strings: set[str]) -> Any:
+    """What is hashed for a constant. Adds nested code to `inners`, and text to `strings`."""
+    if type(constant) is CodeType:
+        inners.append(inner := summarize(constant))
+        strings.update(inner.strings)
+        return inner.digest
+    if following and following[0].argval == "__firstlineno__":
+        return None
+    return _text(constant, strings)
+
+
+def _summary(
+    code: CodeType, steps: list[dis.Instruction], digest: bytes, strings: set[str], inners: list[Summary]
+) -> Summary:
+    """Joins what the steps read and import with the same of the nested code."""
+    reads = {read for inner in inners for read in inner.reads}
+    imports = {each for inner in inners for each in inner.imports}
+    for index, step in enumerate(steps):
         if step.opname in _GLOBAL_READS:
             end = index + 1
             while steps[end].opname in _ATTRIBUTE_READS:
@@ -107,9 +119,6 @@ def _summarize(code: CodeType) -> Summary:
             reads.add(tuple(each.argval for each in steps[index:end]))
         elif step.opname == "IMPORT_NAME":
             imports.add(Import(step.argval, steps[index - 2].argval, steps[index - 1].argval or ()))
-    for entry in bytecode.exception_entries:
-        parts.append([bisect_left(offsets, offset) for offset in (entry.start, entry.end, entry.target)])
-    digest = blake2b(ascii(parts).encode(), digest_size=16).digest()
     of_globals, of_variables = _uses(steps)
     of_globals += [use for inner in inners for use in inner.globals]
     of_variables += [use for inner in inners for use in inner.variables]

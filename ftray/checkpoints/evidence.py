@@ -23,7 +23,7 @@ from ftray.checkpoints import packages, watching
 from ftray.checkpoints.fingerprint import Fingerprinter, UnstableError
 from ftray.checkpoints.outline import CONSTANT, Reference
 from ftray.checkpoints.reach import Reach
-from ftray.checkpoints.sources import Modules, read
+from ftray.checkpoints.sources import Loaded, Modules, read
 from ftray.checkpoints.watching import Note, Place, Watcher
 from ftray.runtime_env import THREAD_VARIABLES
 
@@ -109,6 +109,29 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
     notes = uses.notes | watcher.common
     if {"sys", "modules"} <= uses.words:
         roots["sys", "modules"] = False
+    _close_over(reach, watcher, loaded, roots, notes)
+    if len(notes) > NOTES_MAX:
+        return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
+    evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)
+    if not watcher.shared:
+        others = {
+            name
+            for name in watcher.assigned
+            if (watching.VARIABLE, name) in notes and (watching.ASSIGNED, name) not in notes
+        }
+        evidence.assigned = sorted(others.intersection(evidence.variables))
+        evidence.state = [(module, name) for module, name in reach.set_by_others(roots)]
+    changed = _changed_since_loading(reach, view, watcher)
+    if changed:
+        return Evidence(doubt=f"{changed[0]} was changed after its worker had loaded it")
+    evidence.facts = _measure(evidence, reach, view, here)
+    return evidence if evidence.facts else Evidence()
+
+
+def _close_over(
+    reach: Reach, watcher: Watcher, loaded: Mapping[str, Loaded], roots: dict[Reference, bool], notes: set[Note]
+) -> None:
+    """Extends `reach`, `roots` and `notes` by what each implies for the others, until nothing is new."""
     while True:
         roots.update((note[1:], False) for note in notes if note[0] == watching.NAME)
         reach.attributes.update(note[1] for note in notes if note[0] == watching.WORD)
@@ -124,25 +147,15 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
         if found <= notes and not reach.outlines.keys() & more:
             break
         notes |= found
-    if len(notes) > NOTES_MAX:
-        return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
-    evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)
-    if not watcher.shared:
-        others = {
-            name
-            for name in watcher.assigned
-            if (watching.VARIABLE, name) in notes and (watching.ASSIGNED, name) not in notes
-        }
-        evidence.assigned = sorted(others.intersection(evidence.variables))
-        evidence.state = [(module, name) for module, name in reach.set_by_others(roots)]
+
+
+def _changed_since_loading(reach: Reach, view: Modules, watcher: Watcher) -> list[str]:
+    """The used modules and packages whose files differ from what this process has loaded."""
     changed = [f"the module {name}" for name in sorted(view.unknown & {target.module for target in reach.targets})]
     for name in sorted(reach.packages & watcher.stamps.keys()):
         if packages.stamp(watcher.stamps[name][0]) != watcher.stamps[name][1]:
             changed.append(f"the package {name}")
-    if changed:
-        return Evidence(doubt=f"{changed[0]} was changed after its worker had loaded it")
-    evidence.facts = _measure(evidence, reach, view, here)
-    return evidence if evidence.facts else Evidence()
+    return changed
 
 
 def differences(evidence: Evidence, here: Surroundings) -> list[str]:
@@ -186,6 +199,20 @@ def _subjects(
             evidence.paths[name] = path.removeprefix(folder)
             evidence.by_path += [name] * (by_import.importable(name) != path)
 
+    _add_variables(evidence, reach, notes, words)
+    files = {word for word in words if word.endswith(".py") and word.isprintable() and os.path.isfile(word)}
+    evidence.files = sorted(files if words & {"exec", "run_path"} else ())
+    if reach.packages & {"dotenv", "pydantic_settings"}:
+        evidence.files.append(".env")
+    if words & _LISTING:
+        parents = {note[1].rpartition(".")[0] for note in notes if note[0] == watching.NAME}
+        evidence.listed = sorted(parents & reach.outlines.keys())
+    evidence.others = sorted(note for note in notes if note[0] == watching.ACTOR) + [(HOOK,)] * bool(here.hook)
+    return evidence
+
+
+def _add_variables(evidence: Evidence, reach: Reach, notes: set[Note], words: set[str]) -> None:
+    """Adds the environment variables that the task has read, or may have read."""
     names = {note[1] for note in notes if note[0] == watching.VARIABLE}
     guessed = {note[1] for note in notes if note[0] == watching.LIBRARY_VARIABLE}
     if not words.isdisjoint(("environ", "getenv")):  # It may have been read before the hooks.
@@ -198,33 +225,17 @@ def _subjects(
     if (watching.SCAN, "all") in notes or (watching.SCAN, "") in notes:
         evidence.scanned = sorted({word.upper() for word in words if word.isidentifier()})
 
-    files = {word for word in words if word.endswith(".py") and word.isprintable() and os.path.isfile(word)}
-    evidence.files = sorted(files if words & {"exec", "run_path"} else ())
-    if reach.packages & {"dotenv", "pydantic_settings"}:
-        evidence.files.append(".env")
-    if words & _LISTING:
-        parents = {note[1].rpartition(".")[0] for note in notes if note[0] == watching.NAME}
-        evidence.listed = sorted(parents & reach.outlines.keys())
-    evidence.others = sorted(note for note in notes if note[0] == watching.ACTOR) + [(HOOK,)] * bool(here.hook)
-    return evidence
-
 
 def _measure(evidence: Evidence, reach: Reach, view: Modules, here: Surroundings) -> dict[str, bytes]:
     facts = reach.digests()
     for name in sorted(reach.packages & view.places.keys()):
         place = view.places[name]
         facts[f"the package {name}"] = package_digest(name, place, packages.stamp(view.path_of(name) or place))
-    for name in evidence.variables:
-        facts[f"the variable {name}"] = _digest([here.variables.get(name)])
-    for name in evidence.assigned:
-        facts[f"the variable {name}"] = _digest([os.environ.get(name)])
+    facts.update(_named_variables(evidence, here))
     for module, name in evidence.state:
         facts[f"the value of {module}.{name}"] = _state(reach, module, name)
     if evidence.scanned is not None or evidence.declared:
-        facts["the variables"] = b""  # so that it is checked even if there are none yet
-        for name in (*_matching(here.variables, evidence.scanned or []), *(here.declared if evidence.declared else ())):
-            if name.isprintable() and not _OF_THE_WORKER.fullmatch(name) and not _OF_THE_SESSION.fullmatch(name):
-                facts[f"the variable {name}"] = _digest([here.variables.get(name)])
+        facts.update(_scanned_variables(evidence, here))
     for path in evidence.files:
         facts[f"the file {path}"] = _digest([read(path)])
     for name in evidence.listed:
@@ -233,6 +244,24 @@ def _measure(evidence: Evidence, reach: Reach, view: Modules, here: Surroundings
         facts[f"the list of modules in {name}"] = _digest(entries)
     facts.update(map(here.other, evidence.others))
     facts.update((f"the module {name}", b"") for name in sorted(reach.missing))
+    return facts
+
+
+def _named_variables(evidence: Evidence, here: Surroundings) -> dict[str, bytes]:
+    facts = {}
+    for name in evidence.variables:
+        facts[f"the variable {name}"] = _digest([here.variables.get(name)])
+    for name in evidence.assigned:
+        facts[f"the variable {name}"] = _digest([os.environ.get(name)])
+    return facts
+
+
+def _scanned_variables(evidence: Evidence, here: Surroundings) -> dict[str, bytes]:
+    facts = {}
+    facts["the variables"] = b""  # so that it is checked even if there are none yet
+    for name in (*_matching(here.variables, evidence.scanned or []), *(here.declared if evidence.declared else ())):
+        if name.isprintable() and not _OF_THE_WORKER.fullmatch(name) and not _OF_THE_SESSION.fullmatch(name):
+            facts[f"the variable {name}"] = _digest([here.variables.get(name)])
     return facts
 
 

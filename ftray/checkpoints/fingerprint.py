@@ -38,8 +38,8 @@ from typing import Any
 from cloudpickle import cloudpickle
 from xxhash import xxh3_128_digest
 
-from ftray.checkpoints.bytecode import Use, summarize
-from ftray.checkpoints.canonical_forms import essence_of
+from ftray.checkpoints.bytecode import Summary, Use, summarize
+from ftray.checkpoints.canonical_forms import canonical_form
 from ftray.checkpoints.modules import Sources, version_of
 from ftray.serialization.libraries import reduce_by_content
 from ftray.serialization.pickler import registered
@@ -278,9 +278,8 @@ class Fingerprinter:
         return parts + self._body(function, version is None)
 
     def _body(self, function: FunctionType, own: bool) -> list[bytes]:
-        """`own`: it is the user's, and not such a thing as a decorator's wrapper around the user's."""
+        """Encodes a function. `own` says that it is the user's, unlike a library's wrapper around the user's."""
         code = function.__code__
-        variables = function.__globals__
         user = function.__name__
         summary = summarize(code)
         parts = [summary.digest, self._at("a default", (function.__defaults__, function.__kwdefaults__))]
@@ -297,6 +296,13 @@ class Fingerprinter:
                 parts.append(self._used(use, contents, "", f"the variable %r of {user}"))
         if not own:
             return parts
+        return parts + self._globals_of(function, summary, hidden)
+
+    def _globals_of(self, function: FunctionType, summary: Summary, hidden: bool) -> list[bytes]:
+        """Encodes the globals that a function uses, and notes its imports. `hidden`: it evaluates strings."""
+        variables = function.__globals__
+        user = function.__name__
+        parts = []
         module = str(variables.get("__name__"))
         self.strings.update(summary.strings)
         self.names.update(summary.names)
@@ -428,8 +434,8 @@ class Fingerprinter:
         """Objects whose pickles differ in each run, or depend on the layout of their data."""
         if self._foreign > 1 and kind in _LOCKS:
             raise UnstableError("a lock")  # What has one is a client or the like, and no data.
-        if (essence := essence_of(value, kind, self._ambient)) is not None:
-            return self._tagged("essence", (kind, *essence))
+        if (form := canonical_form(value, kind, self._ambient)) is not None:
+            return self._tagged("essence", (kind, *form))  # Stored keys contain this tag.
         return None
 
     def _known_object(self, value: Any, kind: type) -> list[bytes] | None:

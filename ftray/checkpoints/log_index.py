@@ -5,13 +5,13 @@ Role: shell, in the driver; methods block for a bounded time, in any thread.
 Rules
 - A function's logs are read when its first call is looked up: in parallel, and the largest first, since a merged log
   makes its parts unnecessary. Each entry has the id of its original log, so the order of reading does not matter.
-- The first lookup waits `PATIENCE_S` for an outage to end, since a miss repeats work. Later ones retry now and then.
+- The first lookup waits `OUTAGE_WAIT_S` for an outage to end, since a miss repeats work. Later ones retry now and then.
 - A log that is gone was merged or deleted by another job, so the directory is listed again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from struct import Struct
 
@@ -24,7 +24,7 @@ from ftray.checkpoints.outages import Activity, is_permanent
 from ftray.checkpoints.spilling_map import SpillingMap
 from ftray.checkpoints.storage import Stat
 
-PATIENCE_S = 5.0
+OUTAGE_WAIT_S = 5.0
 RETRY_S = 0.25
 LISTINGS_MAX = 5
 WHOLE_BYTES_MAX = 6 << 20
@@ -171,7 +171,7 @@ class LogIndex:
                     return
                 except OSError:
                     waited_s = directory.outages.failing_for_s(Activity.READ_LOGS, system.monotonic())
-                    if self._points or not 0 < waited_s < PATIENCE_S:
+                    if self._points or not 0 < waited_s < OUTAGE_WAIT_S:
                         return
                     system.sleep(RETRY_S)
 
@@ -189,7 +189,7 @@ class LogIndex:
         self._unread.pop(group, None)
 
     def _read_logs(self, function: str, unread: dict[str, int | None]) -> bool:
-        """Removes those from `unread` that it has dealt with. True if some were gone."""
+        """Reads logs, and removes the finished ones from `unread`. Returns whether some no longer existed."""
         sizes = dict(unread)
         group = formats.group_of(function)
         names = sorted(sizes, key=lambda name: sizes[name] or 0, reverse=True)
@@ -202,10 +202,7 @@ class LogIndex:
                 if isinstance(outcome, Exception):
                     raise outcome
                 parts = self._index(function, name, *outcome) if name in unread else []
-                replaced = [each for part in parts if (each := formats.log_name_of(group, part)) in unread]
-                self._merger.discard(replaced)
-                for each in replaced:
-                    del unread[each]
+                self._discard_merged(group, parts, unread)
             except FileNotFoundError:
                 gone.append(name)
                 continue
@@ -224,6 +221,13 @@ class LogIndex:
         gone = [name for name in gone if name in unread]
         unread.clear()
         return bool(gone)
+
+    def _discard_merged(self, group: str, parts: Iterable[bytes], unread: dict[str, int | None]) -> None:
+        """Skips the unread logs whose records a merged log contains."""
+        replaced = [each for part in parts if (each := formats.log_name_of(group, part)) in unread]
+        self._merger.discard(replaced)
+        for each in replaced:
+            del unread[each]
 
     def _fetch(self, size_of: Callable[[str], int | None], name: str) -> tuple[int, bytes | None]:
         """A log's size, and its content unless it is large."""

@@ -291,6 +291,10 @@ class _Reader(ast.NodeVisitor):
         self._scope, self._in_function, self._in_class = before
         for into in (self.statement.writes, *(() if self._in_wrapper else (self.statement.early_writes,))):
             into.update((self.statement.module, name) for name in scope.globals & scope.locals)
+        self._pass_outward(scope)
+
+    def _pass_outward(self, scope: _Scope) -> None:
+        """Resolves the names that were noted in an inner scope, or notes them in the present one."""
         statement = self.statement
         changed = {x[0] for into, x in scope.noted if into is statement.early_writes or into is statement.affects}
         returned = {x[0] for into, x in scope.noted if into is statement.origins}

@@ -247,7 +247,6 @@ class Reach:
 
     def _follow(self, statement: Statement) -> None:
         module = statement.module
-        outline = self.outlines[statement.module]
         self.targets.update(Target(module, name) for name in statement.binds)
         self.attributes |= statement.attributes | (statement.strings & {"__subclasses__"})
         self.strings |= statement.strings
@@ -266,6 +265,12 @@ class Reach:
         self.attributes |= names & {"getenv", "environ", "exec", "run_path"}
         if names & _LOOKS_INSIDE or statement.attributes & _SHOWS_GLOBALS:
             self._count_all(module, True)
+        self._follow_strings(statement)
+
+    def _follow_strings(self, statement: Statement) -> None:
+        """Uses the globals that a statement's strings may name."""
+        module = statement.module
+        outline = self.outlines[module]
         words = list(words_in(statement.strings))
         if statement.evaluates:
             words += [(name, False) for name in outline.bound]
@@ -332,6 +337,11 @@ class Reach:
             if any("__init_subclass__" in each.attributes or each.kind not in (CLASS, IMPORT) for each in bindings):
                 effects.add(target)
                 ahead += bindings
+        return effects | self._effects_of_callees(statement, ahead)
+
+    def _effects_of_callees(self, statement: Statement, ahead: list[Statement]) -> set[Target]:
+        """The effects of the code that a statement runs at import. `ahead` are the definitions that it calls."""
+        effects: set[Target] = set()
         seen = {statement}
         while ahead:
             if (each := ahead.pop()) not in seen:

@@ -340,14 +340,13 @@ class Peers:
                 f"there {show(hello.members)}): a disk was changed meanwhile. Nothing has been written yet: stop all "
                 "heads, empty their GCS directories, and start them again"
             )
-        if ours:
-            agreed = {
-                peer.hello.replica_id
-                for peer in self._links.values()
-                if peer.hello is not None and peer.hello.members == ours
-            }
-            if all(member.replica_id in agreed for member in ours if member.replica_id != self.me):
-                self._activate(ours, 0)
+        if ours and self._all_agree_on(ours):
+            self._activate(ours, 0)
+
+    def _all_agree_on(self, members: Table) -> bool:
+        hellos = (peer.hello for peer in self._links.values())
+        agreed = {hello.replica_id for hello in hellos if hello is not None and hello.members == members}
+        return all(member.replica_id in agreed for member in members if member.replica_id != self.me)
 
     def _prepare(self) -> Table:
         """Persists the table if the identities of all heads are known. Returns it, or ()."""

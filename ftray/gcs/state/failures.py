@@ -181,14 +181,7 @@ def finish_job(store: Store, job: JobRecord, cause: DeathCauseRecord | None) -> 
         return
     store.put(replace(job, state=JobState.FINISHED, cause=cause))
     actors = store.actors_of_job(job.job_id)
-    kept = {actor.actor_id for actor in actors if actor.detached}
-    owners = [actor.worker_id for actor in actors if actor.detached and actor.state is ActorState.ALIVE]
-    while owners:
-        for actor in store.actors_owned_by(owners.pop()):
-            if actor.actor_id not in kept:
-                kept.add(actor.actor_id)
-                if actor.state is ActorState.ALIVE:
-                    owners.append(actor.worker_id)
+    kept = _outliving_job(store, actors)
     reason = "its job finished" if cause is None else f"its job finished because its driver died: {cause.reason}"
     for group in store.groups_of_job(job.job_id):
         maker = store.actors.get(group.owner_actor_id)
@@ -198,6 +191,19 @@ def finish_job(store: Store, job: JobRecord, cause: DeathCauseRecord | None) -> 
     for actor in actors:
         if actor.actor_id not in kept:
             end_actor(store, actor, DeathKind.JOB_FINISHED, cause or DeathCauseRecord(), reason=reason)
+
+
+def _outliving_job(store: Store, actors: list[ActorRecord]) -> set[bytes]:
+    """The ids of the detached ones among a job's actors, and of all that those own transitively."""
+    kept = {actor.actor_id for actor in actors if actor.detached}
+    owners = [actor.worker_id for actor in actors if actor.detached and actor.state is ActorState.ALIVE]
+    while owners:
+        for actor in store.actors_owned_by(owners.pop()):
+            if actor.actor_id not in kept:
+                kept.add(actor.actor_id)
+                if actor.state is ActorState.ALIVE:
+                    owners.append(actor.worker_id)
+    return kept
 
 
 def settle(store: Store) -> None:

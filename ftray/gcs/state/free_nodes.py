@@ -34,13 +34,7 @@ class FreeNodes:
     ) -> list[bytes]:
         """`loads` has the free resources of each node. `unusable` is read only for a scan."""
         if now_ms >= self._scanned_ms + SCAN_MS:
-            self._scanned_ms = now_ms
-            self._by_resource = {}
-            self._named = set(unusable)
-            for node_id, available in loads.items():
-                for name, amount in available.items():
-                    if amount > 0:
-                        self._by_resource.setdefault(name, []).append(node_id)
+            self._scan(loads, unusable, now_ms)
         found = []
         for resources, where, left in ((each.resources, each.where, each.count) for each in wanted):
             asked = {name: amount for name, amount in resources.items() if amount > 0}
@@ -58,3 +52,12 @@ class FreeNodes:
                     found.append(node_id)
                     left -= int(min(room, left))
         return found
+
+    def _scan(self, loads: Mapping[bytes, Mapping[str, float]], unusable: Iterable[bytes], now_ms: float) -> None:
+        self._scanned_ms = now_ms
+        self._by_resource = {}
+        self._named = set(unusable)
+        for node_id, available in loads.items():
+            for name, amount in available.items():
+                if amount > 0:
+                    self._by_resource.setdefault(name, []).append(node_id)

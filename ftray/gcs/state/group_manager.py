@@ -180,17 +180,7 @@ class GroupManager:
         held: dict[_Key, tuple[bytes, int]] = {}
         offered: set[_Key] = set()
         if group is not None:
-            for index, bundle in enumerate(group.bundles):
-                if bundle.node_id:
-                    key = (group_id, index, bundle.attempt)
-                    held[key] = (bundle.node_id, index)
-                    if bundle.state is BundleState.COMMITTED:
-                        offered.add(key)
-            for left in group.leftovers:
-                held.update(((group_id, index, left.attempt), (left.node_id, index)) for index in left.indices)
-            if group.state in WAITING_GROUP and tracked.proposed == group.attempt:
-                for index, node_id in tracked.proposal.items():
-                    held[group_id, index, group.attempt] = (node_id, index)
+            held, offered = _reserved(group, tracked)
             for key, (node_id, index) in held.items():
                 resources = group.bundles[index].resources
                 if key not in tracked.holds:
@@ -395,6 +385,25 @@ class GroupManager:
         elif tracked.report_ms <= now_ms:
             tracked.report_ms = now_ms + self._infeasible_after_ms
             effects.append(Submit(GroupInfeasible(group.group_id, group.attempt, lacks)))
+
+
+def _reserved(group: GroupRecord, tracked: _Tracked) -> tuple[dict[_Key, tuple[bytes, int]], set[_Key]]:
+    """The node and index of each bundle that holds resources or is proposed, and the bundles that offer theirs."""
+    group_id = group.group_id
+    held: dict[_Key, tuple[bytes, int]] = {}
+    offered: set[_Key] = set()
+    for index, bundle in enumerate(group.bundles):
+        if bundle.node_id:
+            key = (group_id, index, bundle.attempt)
+            held[key] = (bundle.node_id, index)
+            if bundle.state is BundleState.COMMITTED:
+                offered.add(key)
+    for left in group.leftovers:
+        held.update(((group_id, index, left.attempt), (left.node_id, index)) for index in left.indices)
+    if group.state in WAITING_GROUP and tracked.proposed == group.attempt:
+        for index, node_id in tracked.proposal.items():
+            held[group_id, index, group.attempt] = (node_id, index)
+    return held, offered
 
 
 def _phase(change: Change) -> Hashable:

@@ -394,13 +394,9 @@ def _strict_spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, byte
     rooms = [room for room in rooms if not room.bundles]
     if sum(len(kind.indices) for kind in kinds) > len(rooms):
         return None
-    fitting: list[list[int]] = []
-    """For each kind the nodes that hold one of it, the least used first."""
-    for kind in kinds:
-        fits = [(room.pressure(kind.asked), at) for at, room in enumerate(rooms) if room.holds(kind.asked)]
-        if len(fits) < len(kind.indices):
-            return None
-        fitting.append([at for _, at in sorted(fits)])
+    fitting = _fitting_rooms(kinds, rooms)
+    if fitting is None:
+        return None
     taken: dict[int, int] = {}
     """By node: its bundle, as a position in `wanted`."""
     wanted = [number for number, kind in enumerate(kinds) for _ in kind.indices]
@@ -413,6 +409,17 @@ def _strict_spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, byte
         elif not _augment(bundle, wanted, fitting, taken):
             return None
     return {indices[bundle]: rooms[at].node_id for at, bundle in taken.items()}
+
+
+def _fitting_rooms(kinds: list[_Kind], rooms: list[_Capacity]) -> list[list[int]] | None:
+    """For each kind of bundle, the nodes that can hold one, the least used first. None if a kind has too few."""
+    fitting: list[list[int]] = []
+    for kind in kinds:
+        fits = [(room.pressure(kind.asked), at) for at, room in enumerate(rooms) if room.holds(kind.asked)]
+        if len(fits) < len(kind.indices):
+            return None
+        fitting.append([at for _, at in sorted(fits)])
+    return fitting
 
 
 def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: dict[int, int]) -> bool:

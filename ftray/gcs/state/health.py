@@ -208,22 +208,25 @@ class NodeHealth:
         self._responsive = heard
         listeners = {each.record.endpoint: each for each in self._nodes.values() if each.connected}
         for node_id, tracked in self._nodes.items():
-            if tracked.declared:
-                continue
-            silent_ms = suspicion.silent_ms(node_id)
-            absent = not tracked.connected and now_ms >= tracked.heartbeat_ms + ABSENT_MS
-            if absent and _is_replacement(listeners.get(tracked.record.endpoint), tracked):
-                tracked.proof = "another node has its address: the node process is gone"
-            if reason := tracked.proof or self._timeout(tracked, silent_ms):
-                tracked.declared = True
-                effects.append(Submit(_death(tracked.record, reason)))
-                continue
-            # One probe of a healthy node shows whether a firewall refuses connections to it.
-            untested = tracked.probed_ms == -math.inf and tracked.heartbeat_ms > tracked.joined_ms
-            if (absent or untested) and now_ms - tracked.probed_ms >= PROBE_PERIOD_MS:
-                if absent or tracked.record.endpoint.startswith("tcp:"):
-                    effects.append(self._probe(tracked, now_ms))
+            if not tracked.declared and (effect := self._judge(node_id, tracked, listeners, now_ms)) is not None:
+                effects.append(effect)
         return effects
+
+    def _judge(self, node_id: bytes, tracked: _Tracked, listeners: dict[str, _Tracked], now_ms: float) -> Effect | None:
+        """Declares a node dead, probes it, or does neither. `listeners` are the connected nodes, by endpoint."""
+        silent_ms = self._suspicion.silent_ms(node_id)
+        absent = not tracked.connected and now_ms >= tracked.heartbeat_ms + ABSENT_MS
+        if absent and _is_replacement(listeners.get(tracked.record.endpoint), tracked):
+            tracked.proof = "another node has its address: the node process is gone"
+        if reason := tracked.proof or self._timeout(tracked, silent_ms):
+            tracked.declared = True
+            return Submit(_death(tracked.record, reason))
+        # One probe of a healthy node shows whether a firewall refuses connections to it.
+        untested = tracked.probed_ms == -math.inf and tracked.heartbeat_ms > tracked.joined_ms
+        wants_probe = absent or (untested and tracked.record.endpoint.startswith("tcp:"))
+        if wants_probe and now_ms - tracked.probed_ms >= PROBE_PERIOD_MS:
+            return self._probe(tracked, now_ms)
+        return None
 
     def next_wake_ms(self) -> float:
         suspicion = self._suspicion

@@ -35,19 +35,7 @@ def violations(store: Store) -> Iterator[str]:
             other = workers.setdefault(actor.worker_id, actor.actor_id)
             if other != actor.actor_id:
                 yield f"{who} lives in the same worker as {other.hex()}"
-        if actor.leftover is not None:
-            if not store.node_alive(actor.leftover.node_id):
-                yield f"{who} has a leftover process on a node that is not alive"
-            if actor.leftover.incarnation >= actor.incarnation:
-                yield f"{who} has a leftover of its current incarnation"
-            if actor.leftover.graceful and actor.state is not ActorState.DEAD and actor.kind is not DeathKind.NONE:
-                yield f"{who} has failed, but waits for a leftover that exits gracefully"
-        if actor.parked and (actor.state is not ActorState.RESTARTING or actor.cause is None):
-            yield f"{who} is parked in that state, or for no reason"
-        if 0 <= actor.max_restarts < actor.restarts:
-            yield f"{who} has spent {actor.restarts} restarts of {actor.max_restarts}"
-        if actor.incarnation < actor.restarts:
-            yield f"{who} has more restarts than incarnations"
+        yield from _incarnations(store, actor, who)
     for job in store.jobs.values():
         if job.state is JobState.RUNNING:
             if not store.node_alive(job.node_id):
@@ -55,6 +43,23 @@ def violations(store: Store) -> Iterator[str]:
             if job.driver_worker_id in store.worker_failures:
                 yield f"job {job.job_id.hex()} runs, but its driver has died"
     yield from _groups(store)
+
+
+def _incarnations(store: Store, actor: ActorRecord, who: str) -> Iterator[str]:
+    """Checks an actor's restarts, and the process that an earlier incarnation has left."""
+    if actor.leftover is not None:
+        if not store.node_alive(actor.leftover.node_id):
+            yield f"{who} has a leftover process on a node that is not alive"
+        if actor.leftover.incarnation >= actor.incarnation:
+            yield f"{who} has a leftover of its current incarnation"
+        if actor.leftover.graceful and actor.state is not ActorState.DEAD and actor.kind is not DeathKind.NONE:
+            yield f"{who} has failed, but waits for a leftover that exits gracefully"
+    if actor.parked and (actor.state is not ActorState.RESTARTING or actor.cause is None):
+        yield f"{who} is parked in that state, or for no reason"
+    if 0 <= actor.max_restarts < actor.restarts:
+        yield f"{who} has spent {actor.restarts} restarts of {actor.max_restarts}"
+    if actor.incarnation < actor.restarts:
+        yield f"{who} has more restarts than incarnations"
 
 
 def _groups(store: Store) -> Iterator[str]:
@@ -97,6 +102,14 @@ def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
     wrong = breaks_strategy(group.strategy, nodes)
     if wrong:
         yield f"{who}: {wrong}"
+    if not _fit_group(states, group):
+        yield f"{who} has bundles that are {', '.join(sorted(state.name for state in states))}"
+    if group.missing and group.state not in WAITING_GROUP:
+        yield f"{who} lists missing resources, but is not waiting"
+
+
+def _fit_group(states: set[BundleState], group: GroupRecord) -> bool:
+    """Whether a group in its state may have bundles in these states."""
     unplaced = BundleState.UNPLACED in states
     undecided = bool(states.intersection(UNDECIDED))
     committing = BundleState.COMMITTING in states
@@ -110,10 +123,7 @@ def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
         GroupState.RESCHEDULING: unplaced and not undecided and group.made,
         GroupState.REMOVED: states.issubset({BundleState.UNPLACED}),
     }
-    if not sound[group.state]:
-        yield f"{who} has bundles that are {', '.join(sorted(state.name for state in states))}"
-    if group.missing and group.state not in WAITING_GROUP:
-        yield f"{who} lists missing resources, but is not waiting"
+    return sound[group.state]
 
 
 def _leftovers(store: Store, group: GroupRecord, who: str) -> Iterator[str]:

@@ -359,14 +359,7 @@ class ActorManager:
                 self._bare_heads = bare_heads(state.store.nodes.values())
             where, wanted = (off_heads(actor.resources, each, self._bare_heads, types) for each in (where, wanted))
         shape = (tuple(sorted(asked.items())), where)
-        node_id = None
-        if shape not in no_room:
-            crashed = actor.kind is DeathKind.WORKER_DIED or actor.failed_loads > 0
-            crashed_on = actor.cause.node_id if actor.cause is not None and crashed else ""
-            node_id = self.placement.choose(asked, actor.owner_node_id, where, crashed_on)
-            if node_id is None and actor.namespace == SUBMISSIONS and wanted is not None:
-                # A submitted job prefers the nodes that are no heads, but does not wait for them.
-                node_id = self.placement.choose(asked, actor.owner_node_id, Where(hard=wanted.hard), crashed_on)
+        node_id = None if shape in no_room else self._choose_node(actor, asked, where, wanted)
         if node_id is not None:
             tracked.proposed = actor.incarnation
             tracked.infeasible_ms = None
@@ -380,7 +373,24 @@ class ActorManager:
         if shape not in no_room:
             no_room[shape] = self.placement.missing(asked, wanted)
         self._waiting[actor.actor_id] = None
-        missing = no_room[shape]
+        yield from self._explain_wait(state, actor, tracked, asked, no_room[shape], now_ms)
+
+    def _choose_node(
+        self, actor: ActorRecord, asked: dict[str, int], where: Where | None, wanted: Where | None
+    ) -> bytes | None:
+        """`wanted` are the actor's own constraints, and `where` adds those of its saved state."""
+        crashed = actor.kind is DeathKind.WORKER_DIED or actor.failed_loads > 0
+        crashed_on = actor.cause.node_id if actor.cause is not None and crashed else ""
+        node_id = self.placement.choose(asked, actor.owner_node_id, where, crashed_on)
+        if node_id is None and actor.namespace == SUBMISSIONS and wanted is not None:
+            # A submitted job prefers the nodes that are not heads, but does not wait for them.
+            node_id = self.placement.choose(asked, actor.owner_node_id, Where(hard=wanted.hard), crashed_on)
+        return node_id
+
+    def _explain_wait(
+        self, state: GcsState, actor: ActorRecord, tracked: _Tracked, asked: dict[str, int], missing: str, now_ms: float
+    ) -> Iterator[Effect]:
+        """Says why an actor was not placed, and reports it once no node could have held it for too long."""
         group_id = group_among(asked) if missing else None
         if group_id is not None:
             group = state.group(group_id)  # not removed, or the actor would have ended with it

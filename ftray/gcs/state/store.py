@@ -315,24 +315,7 @@ def _is_ended(record: Record) -> bool:
 def _index_keys(record: Record) -> tuple[IndexKey, ...]:
     keys: list[IndexKey] = []
     if isinstance(record, ActorRecord):
-        live = record.state is not ActorState.DEAD
-        if live or record.leftover is not None:
-            keys.append(("job", record.job_id))
-        if live and (group_id := group_among(record.resources)) is not None:
-            keys.append(("actor_group", group_id))
-        if live and record.name:
-            keys.append(("name", record.namespace, record.name))
-        if live and record.owner_worker_id is not None:
-            keys.append(("owner", record.owner_worker_id))
-            keys.append(("owner_node", record.owner_node_id))
-        if record.state in ON_NODE:
-            keys.append(("node", record.node_id))
-        if record.state is ActorState.ALIVE:
-            keys.append(("worker", record.worker_id))
-        if record.leftover is not None:
-            keys.append(("left_node", record.leftover.node_id))
-            if record.leftover.worker_id:
-                keys.append(("left_worker", record.leftover.worker_id))
+        keys = _actor_index_keys(record)
     elif isinstance(record, KvRecord) and record.namespace == JOB_KEYS:
         keys.append(("key_uses_of_job", record.key[:JOB_ID_BYTES]))
         keys.append(("key_uses_of_key", record.key[JOB_ID_BYTES:]))
@@ -349,3 +332,26 @@ def _index_keys(record: Record) -> tuple[IndexKey, ...]:
         keys.append(("driver", record.driver_worker_id))
         keys.append(("driver_node", record.node_id))
     return tuple(keys)
+
+
+def _actor_index_keys(record: ActorRecord) -> list[IndexKey]:
+    keys: list[IndexKey] = []
+    live = record.state is not ActorState.DEAD
+    if live or record.leftover is not None:
+        keys.append(("job", record.job_id))
+    if live and (group_id := group_among(record.resources)) is not None:
+        keys.append(("actor_group", group_id))
+    if live and record.name:
+        keys.append(("name", record.namespace, record.name))
+    if live and record.owner_worker_id is not None:
+        keys.append(("owner", record.owner_worker_id))
+        keys.append(("owner_node", record.owner_node_id))
+    if record.state in ON_NODE:
+        keys.append(("node", record.node_id))
+    if record.state is ActorState.ALIVE:
+        keys.append(("worker", record.worker_id))
+    if record.leftover is not None:
+        keys.append(("left_node", record.leftover.node_id))
+        if record.leftover.worker_id:
+            keys.append(("left_worker", record.leftover.worker_id))
+    return keys

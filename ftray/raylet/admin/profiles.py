@@ -129,6 +129,25 @@ async def _record(request: TakeProfile, clients: list[Client]) -> Profile:
     return {"processes": processes, "results": msgspec.Raw(results), "refused": refused}
 
 
+async def _add_silent(
+    silent: list[Client], results: dict[int, dict[str, Any]], found: dict[bytes, dict[str, Any]]
+) -> None:
+    """Adds the dumps of processes that did not answer: from py-spy's `results`, or else by a signal."""
+
+    async def by_signal(client: Client) -> None:
+        found[client.worker_id] |= {"dump": await dump_stack(client.pid), "dumped_by": "signal"}
+
+    async with trio.open_nursery() as nursery:
+        for client in silent:
+            result = results.get(client.pid, {} if is_own_process(client) else {"error": FOREIGN})
+            if result.get("threads"):
+                found[client.worker_id] |= {"dump": _as_dump(result["threads"]), "dumped_by": "py-spy"}
+                continue
+            found[client.worker_id]["dump_error"] = result.get("error", "")
+            if not client.driver:
+                nursery.start_soon(by_signal, client)
+
+
 class Profiles:
     def __init__(self, services: Services, clients: Clients, memory: MemoryMonitor, queries: WorkerQueries) -> None:
         self._services = services
@@ -167,7 +186,7 @@ class Profiles:
     # --- stacks -------------------------------------------------------------------------------------------------------
 
     async def dumps(self, replies: list[Reply[Threads]]) -> dict[bytes, dict[str, Any]]:
-        """By worker id, what is added to its row: the `dump` of a silent process, and those of `subprocesses`."""
+        """The keys to add to each worker's row: the `dump` of a silent process, and the dumps of `subprocesses`."""
         clients = {x.worker_id: x for each in replies if (x := self._clients.by_id.get(each.worker_id)) is not None}
         silent = [clients[each.worker_id] for each in replies if each.error == BUSY and each.worker_id in clients]
         workers = [client for client in clients.values() if not client.driver]
@@ -182,18 +201,7 @@ class Profiles:
             if threads := results.get(pid, {}).get("threads"):  # It need not be a Python program.
                 found[client.worker_id]["subprocesses"].append({"pid": pid, "dump": _as_dump(threads)})
 
-        async def by_signal(client: Client) -> None:
-            found[client.worker_id] |= {"dump": await dump_stack(client.pid), "dumped_by": "signal"}
-
-        async with trio.open_nursery() as nursery:
-            for client in silent:
-                result = results.get(client.pid, {} if is_own_process(client) else {"error": FOREIGN})
-                if result.get("threads"):
-                    found[client.worker_id] |= {"dump": _as_dump(result["threads"]), "dumped_by": "py-spy"}
-                    continue
-                found[client.worker_id]["dump_error"] = result.get("error", "")
-                if not client.driver:
-                    nursery.start_soon(by_signal, client)
+        await _add_silent(silent, results, found)
         return found
 
     async def _read(self, pids: list[int]) -> dict[int, dict[str, Any]]:

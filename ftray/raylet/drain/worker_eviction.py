@@ -110,25 +110,28 @@ class WorkerEviction:
         supervisors = {actor.token for actor in hosted if _is_supervisor(actor)}
         progress.not_moved += [text for actor in hosted if actor.token in ending and (text := _obstacle(actor, here))]
         for effect in effects:
-            match effect:
-                case d.RecallLease(lease_id):
-                    self._reclaim(lease_id)
-                case d.EndTask(lease_id):
-                    self._end_task(lease_id, progress)
-                case d.MoveActor(token, now) if client := self._actors.begin_move(token, why):
-                    if now or self._setups.is_under_way(client):
-                        self._interrupt(client, why, moves=True)
-                    else:
-                        client.link.send(ExitWorker(why, moves=True, only_lossless=self._status.only_lossless))
-                case d.EndActor(token):
-                    reason = why if token in supervisors else f"{why}, and it may not be restarted"
-                    if client := self._actors.begin_move(token, reason):
-                        self._interrupt(client, reason)
-                case d.ReturnBundles(bundles):
-                    self._groups.return_bundles(bundles.group_id, bundles.attempt, why)
-                case d.StartOwnerTransfer(worker_id, now):
-                    self._transfer_ownership(worker_id, now)
+            self._run(effect, why, supervisors, progress)
         progress.staying = [text for actor in hosted if not actor.moving and (text := _obstacle(actor, here))]
+
+    def _run(self, effect: d.Effect, why: str, supervisors: Set[object], progress: DrainProgress) -> None:
+        match effect:
+            case d.RecallLease(lease_id):
+                self._reclaim(lease_id)
+            case d.EndTask(lease_id):
+                self._end_task(lease_id, progress)
+            case d.MoveActor(token, now) if client := self._actors.begin_move(token, why):
+                if now or self._setups.is_under_way(client):
+                    self._interrupt(client, why, moves=True)
+                else:
+                    client.link.send(ExitWorker(why, moves=True, only_lossless=self._status.only_lossless))
+            case d.EndActor(token):
+                reason = why if token in supervisors else f"{why}, and it may not be restarted"
+                if client := self._actors.begin_move(token, reason):
+                    self._interrupt(client, reason)
+            case d.ReturnBundles(bundles):
+                self._groups.return_bundles(bundles.group_id, bundles.attempt, why)
+            case d.StartOwnerTransfer(worker_id, now):
+                self._transfer_ownership(worker_id, now)
 
     def on_successor_ready(self, worker_id: bytes, endpoint: str) -> None:
         if self._status.draining:  # the drain began after the successor was requested

@@ -106,14 +106,7 @@ class Leases:
         if message.last:
             self._forget(client, class_id)
             return
-        if message.name:
-            client.class_names[class_id] = message.name
-        if not message.retriable:
-            client.not_retriable.add(class_id)
-        if message.spread:
-            client.spread.add(class_id)
-        elif client.spread:
-            client.spread.discard(class_id)
+        _note_class(client, message)
         has_environment = message.environment or client in self._setups.classes
         if has_environment and not self._setups.admit(client, message, self.demand):
             return
@@ -560,3 +553,16 @@ class Leases:
                 self._clients.send(worker_id, m.ExitWorker(IDLE_EXIT))
         for worker_id in self.pool.late(now_ms, START_TIMEOUT_MS):
             self._processes.kill(worker_id, f"it did not register within {START_TIMEOUT_MS / 1000:.0f} s")
+
+
+def _note_class(client: Client, message: m.LeaseDemand) -> None:
+    """Remembers what a demand says about its scheduling class."""
+    class_id = message.class_id
+    if message.name:
+        client.class_names[class_id] = message.name
+    if not message.retriable:
+        client.not_retriable.add(class_id)
+    if message.spread:
+        client.spread.add(class_id)
+    elif client.spread:
+        client.spread.discard(class_id)

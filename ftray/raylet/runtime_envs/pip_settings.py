@@ -92,15 +92,20 @@ def configured_options(
     of_uv = any(name in env_vars or (tool == "uv" and name in node) for name in _UV_INDEXES)
     replaced = ("extra-index-url",) if index_named or of_uv or "index-url" in own_settings else ()
     settings = {name: value for name, value in node_settings.items() if name not in replaced} | own_settings
-    options = [Option(f"--{name}", settings[name]) for name in _PLAIN_SETTINGS if settings.get(name)]
-    flags = [name for name in _FLAG_SETTINGS if settings.get(name, "").lower() in ("1", "true", "yes", "on", "y", "t")]
-    options += [Option(f"--{name}") for name in flags]
-    options += [Option(f"--{name}", each) for name in _LIST_SETTINGS for each in settings.get(name, "").split()]
+    options = _options_of(settings)
     for level, variables in ((own_settings, env_vars), (node_settings, node)):
         pip_url = level.get("index-url")
         uv_url = variables.get("UV_DEFAULT_INDEX") or variables.get("UV_INDEX_URL")
         if index := (pip_url or uv_url if tool == "pip" else uv_url or pip_url):
             return [*options, Option("--index-url", index)]
+    return options
+
+
+def _options_of(settings: Mapping[str, str]) -> list[Option]:
+    options = [Option(f"--{name}", settings[name]) for name in _PLAIN_SETTINGS if settings.get(name)]
+    flags = [name for name in _FLAG_SETTINGS if settings.get(name, "").lower() in ("1", "true", "yes", "on", "y", "t")]
+    options += [Option(f"--{name}") for name in flags]
+    options += [Option(f"--{name}", each) for name in _LIST_SETTINGS for each in settings.get(name, "").split()]
     return options
 
 

@@ -126,12 +126,20 @@ class ForkServer:
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
         later = deque(LATER if system.owns_interpreter else ())
-        quiet_ms = LATER_MS
         while imports_first and later:
             _import_for_workers(later.popleft())
+        self._serve(wake_r, later)
+        poll.unregister(self._sock)
+        if self._servers is not None:
+            self._servers.close()
+        self._end(poll, wake_r)
+
+    def _serve(self, wake_r: int, later: deque[str]) -> None:
+        """Forks and reaps workers until it is told to stop. While idle, it imports the modules in `later`."""
+        quiet_ms = LATER_MS
         while not self._stopping:
             has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
-            ready = poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
+            ready = self._poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
             if self._servers is not None:
                 self._servers.read()
                 self._servers.check(system.monotonic())
@@ -149,10 +157,6 @@ class ForkServer:
             self._reap()
             if self._queue and not self._stopping:
                 self._fork(*self._queue.popleft())
-        poll.unregister(self._sock)
-        if self._servers is not None:
-            self._servers.close()
-        self._end(poll, wake_r)
 
     def _terminate(self, signum: int, frame: object) -> None:
         if system.getppid() != self._node_pid:

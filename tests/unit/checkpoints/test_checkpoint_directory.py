@@ -115,7 +115,7 @@ def test_the_first_lookup_waits_for_a_short_outage(job, virtual_sleep):
     bucket = FakeBucket()
     put(job(bucket), 1)
     store = job(bucket)
-    bucket.fault, ends_s = fault, system.monotonic() + log_index.PATIENCE_S / 2
+    bucket.fault, ends_s = fault, system.monotonic() + log_index.OUTAGE_WAIT_S / 2
     assert found(store, 1) == [b"v"]
 
 
