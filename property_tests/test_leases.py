@@ -236,7 +236,7 @@ def test_resources_are_conserved_and_demand_is_respected(sequence: list[tuple[An
     assert not model.scheduler.waiting
     assert not model.scheduler.needs_memory_readings
     assert not model.scheduler._policy.reservations.by_shape
-    assert not model.scheduler.crowd.leases and not model.scheduler.runs_tasks
+    assert not model.scheduler.blocked_limit.leases and not model.scheduler.runs_tasks
     assert not model.scheduler.demands()
     assert not model.scheduler.leases()
     assert not model.scheduler.infeasible()

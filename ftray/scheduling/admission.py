@@ -2,7 +2,7 @@
 
 Role: pure, a part of the node's policy (`policy.py`). Both limits are soft, and give way when they stall (`holds.py`).
 
-Blocked workers (`Crowd`). Each lends its CPU to another task, which needs another process.
+Blocked workers (`BlockedWorkerLimit`). Each lends its CPU to another task, which needs another process.
 - Blocked workers may take half of the memory that is available to them. Beyond that, a class that has blocked leases
   itself gets no further one. Other classes do, so the children of blocked tasks never wait.
 - After a stall the limit is higher, and stays so for the job's next barrier.
@@ -36,8 +36,8 @@ WORKER_BYTES_MIN: Final = 8 * MIB
 HUNGRY_BYTES_MIN: Final = 32 * MIB
 
 
-class Crowd:
-    """The task leases of a node that have lent their CPUs."""
+class BlockedWorkerLimit:
+    """Limits the memory of a node's blocked workers: those whose task leases have lent their CPUs."""
 
     __slots__ = ("_awaited", "_config", "_stall", "_workers_max", "leases")
 

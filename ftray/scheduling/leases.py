@@ -106,7 +106,7 @@ class LeaseScheduler:
 
     __slots__ = (
         "_bundle_gpus", "_clients", "_dedicated", "_policy", "_group_gpus", "_leases", "_next_lease_id", "_node",
-        "_reports", "_shapes", "_turns", "accelerators", "cpus", "heap", "crowd", "occupied_gpus",
+        "_reports", "_shapes", "_turns", "accelerators", "cpus", "heap", "blocked_limit", "occupied_gpus",
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0, config: Callable[[], Config] = Config) -> None:
@@ -131,7 +131,7 @@ class LeaseScheduler:
         self._reports: dict[DemandClass | Dedicated, None] = {}
         self.cpus = total.get(CPU, 0.0)
         self.heap = self._policy.heap
-        self.crowd = self._policy.crowd
+        self.blocked_limit = self._policy.blocked_limit
 
     @property
     def total(self) -> dict[str, float]:

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from ftray.config import Config
 from ftray.holds import Hold, Patience
 from ftray.ids import plain_resource
-from ftray.scheduling.admission import Crowd, Heap
+from ftray.scheduling.admission import BlockedWorkerLimit, Heap
 from ftray.scheduling.reclaims import Reclaim, Reclaims
 from ftray.scheduling.records import Dedicated, DemandClass, Holders, Lease, Shape, Turns
 from ftray.scheduling.reservations import BACKFILL_SHARE, TURN_MS, Reservations
@@ -47,7 +47,7 @@ class NodePolicy:
         self.reservations = Reservations(node, self.holders)
         self._reclaims = Reclaims(node, self.holders, self.reservations, turns)
         self.heap = Heap(config)
-        self.crowd = Crowd(config)
+        self.blocked_limit = BlockedWorkerLimit(config)
         self.waiting: dict[Shape, None] = {}
         self.parked: dict[DemandClass, None] = {}
         """The classes that are held while others of their shape may start."""
@@ -105,7 +105,7 @@ class NodePolicy:
         if not lease.blocked:
             self.running -= 1
         elif lease.shape.cpu:
-            self.crowd.on_woken(lease, demand)
+            self.blocked_limit.on_woken(lease, demand)
         if lease.lease_id in self.heap.leases:
             self.heap.on_ended(lease, self._now_ms)
             if not self.heap.leases and not self.sized:
@@ -120,18 +120,18 @@ class NodePolicy:
         self.running -= 1
         if lease.shape.cpu:
             self.holders.remove(lease, lease.shape.cpu)
-            self.crowd.on_blocked(lease, demand, awaited, after_task)
+            self.blocked_limit.on_blocked(lease, demand, awaited, after_task)
 
     def on_woken(self, lease: Lease, demand: DemandClass) -> None:
         self.running += 1
         if lease.shape.cpu:
             self.holders.add(lease, lease.shape.cpu)
-            self.crowd.on_woken(lease, demand)
+            self.blocked_limit.on_woken(lease, demand)
 
     def advance(self, now_ms: float) -> None:
         """Lets time pass. Call it before `next_waiter`."""
         self._stamp(now_ms)
-        self.crowd.watch(now_ms, self.parked, self.running > 0)
+        self.blocked_limit.watch(now_ms, self.parked, self.running > 0)
         if self.heap.is_known:
             held = [x for x in self.sized if self._node.fits(x.shape.request) and self._lacks_heap(x)]
             self.heap.watch(now_ms, held, self.running > 0)
@@ -160,7 +160,7 @@ class NodePolicy:
         return None
 
     def must_park(self, demand: DemandClass) -> bool:
-        return self.crowd.holds(demand) or self.heap.holds(demand)
+        return self.blocked_limit.holds(demand) or self.heap.holds(demand)
 
     def _lacks_heap(self, demand: DemandClass) -> bool:
         return not self.heap.admits(demand.shape) or self.heap.holds(demand)
@@ -233,7 +233,7 @@ class NodePolicy:
 
     def _is_owed_a_turn(self, demand: DemandClass) -> bool:
         """Finishing the children of many blocked tasks comes before starting more such tasks, unless that stalls."""
-        wait_ms = Patience.TASKS_RUN * self._config().stall_after_ms if self.crowd.grows_by(demand) else TURN_MS
+        wait_ms = Patience.TASKS_RUN * self._config().stall_after_ms if self.blocked_limit.grows_by(demand) else TURN_MS
         return self._now_ms - demand.since_ms > wait_ms
 
     def is_contended(self, shape: Shape) -> bool:
@@ -250,8 +250,8 @@ class NodePolicy:
         missing = self._node.missing(shape.request)
         if not shape.feasible:
             return missing
-        if isinstance(waiter, DemandClass) and self.crowd.holds(waiter):
-            return self.crowd.explain()
+        if isinstance(waiter, DemandClass) and self.blocked_limit.holds(waiter):
+            return self.blocked_limit.explain()
         if isinstance(waiter, DemandClass) and self._lacks_heap(waiter):
             return self.heap.explain(shape)
         names = set(shape.names)

@@ -68,8 +68,8 @@ class HeapWatch:
                 self._report(lease)
             if lease.heap_bytes or lease.reported_bytes:
                 scheduler.expect_heap(lease.lease_id, lease.peak_bytes)
-        blocked = [lease.base_bytes + size for lease, size in grown if lease.lease_id in scheduler.crowd.leases]
-        scheduler.crowd.on_measured(blocked, free_bytes)
+        blocked = [lease.base_bytes + size for lease, size in grown if lease.lease_id in scheduler.blocked_limit.leases]
+        scheduler.blocked_limit.on_measured(blocked, free_bytes)
         hungry = scheduler.heap.leases
         scheduler.heap.budget_bytes = free_bytes + sum(size for lease, size in grown if lease.lease_id in hungry)
 

@@ -106,7 +106,7 @@ class MemoryMonitor:
     def on_lease_sent(self, lease: TaskLease, worker: Client) -> None:
         if self._reactor.config.memory_monitor_period_ms:
             self.heap.begin(lease, worker)
-            if lease.heap_bytes or self._leases.scheduler.crowd.is_large:
+            if lease.heap_bytes or self._leases.scheduler.blocked_limit.is_large:
                 self._poll_soon()
             if self._gauge.dies_whole:
                 self._poll_before_limit()

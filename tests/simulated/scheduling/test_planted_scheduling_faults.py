@@ -6,7 +6,7 @@ import pytest
 
 from ftray.memory.logic import heap_estimates
 from ftray.raylet.leasing.fences import LeaseFences
-from ftray.scheduling.admission import Crowd
+from ftray.scheduling.admission import BlockedWorkerLimit
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.reservations import Reservations
 from ftray.sim.scheduling.search import EFFICIENCY, SchedulingSearch
@@ -43,7 +43,7 @@ def readers_go_first_in_an_empty_store():
 
 
 def blocked_workers_hold_back_their_whole_class():
-    Crowd.holds = Crowd.grows_by
+    BlockedWorkerLimit.holds = BlockedWorkerLimit.grows_by
     OwnerPolicy._on_class_stalled = do_nothing
 
 

@@ -153,7 +153,7 @@ def test_smaller_tasks_do_not_starve_a_large_one() -> None:
 
 def blocked_after(duration_ms: float, awaited: Awaited, a_task_runs: bool, free_bytes: int = 0) -> int:
     scheduler = LeaseScheduler({"CPU": 2})
-    scheduler.crowd.on_measured([100 << 20], free_bytes)
+    scheduler.blocked_limit.on_measured([100 << 20], free_bytes)
     scheduler.set_demand(b"other", 1, int(a_task_runs), CPU)
     scheduler.set_demand(b"driver", 1, 100, CPU)
     for now_ms in range(0, int(duration_ms), 10):
@@ -179,9 +179,9 @@ def test_blocked_workers_may_take_half_of_the_memory() -> None:
     assert blocked_after(900, AWAITS_RUNNING, True, free_bytes=5_900 << 20) == 30
 
 
-def test_a_crowd_holds_no_class_without_blocked_leases() -> None:
+def test_the_limit_on_blocked_workers_holds_no_class_without_blocked_leases() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
-    scheduler.crowd.on_measured([], free_bytes=0)
+    scheduler.blocked_limit.on_measured([], free_bytes=0)
     scheduler.set_demand(b"driver", 1, 100, CPU)
     while found := grants(scheduler):
         scheduler.block(found[0].lease_id)
