@@ -107,7 +107,7 @@ def _check_majority(connection: ClusterConnection, head: dict[str, Any]) -> None
     left = sum(not reply.error for reply in connection.ask(others, connection.timeout_s))
     if 2 * left <= len(heads):
         raise FtrayError(
-            f"node {head['node_id'][:12]} is a head, and only {left} of {len(heads)} would be left, which is no "
+            f"node {head['node_id'][:12]} is a head, and only {left} of {len(heads)} would be left, which is not a "
             "majority: restart or replace the missing heads first (see `ftray heads list`)"
         )
 

@@ -101,8 +101,8 @@ def _read_actor_states(
             raise BackupError(f"{warnings[-1]}. {path} has it, and is not replaced: choose another name")
     if not read.simultaneous:
         warnings.append(
-            "the durable actors' states are not of one moment, because a node was slow or there are more than "
-            f"{READERS_MAX}: one may have the effect of a call, and its caller not"
+            "the durable actors' states were not read at the same moment, because a node was slow or there are more "
+            f"than {READERS_MAX}: one may have the effect of a call, and its caller not"
         )
     return states, warnings
 

@@ -97,7 +97,7 @@ class _Join:
         self._in_store.add(object_id)
         self._add_pins(row)
         if not row["primary"]:
-            _hold(self._holders, object_id, "the store", ["cached, or let go and still looked into"])
+            _hold(self._holders, object_id, "the store", ["a cached copy, or a freed object that is still mapped"])
         elif row["state"] not in SHOWN_STATES:
             self._add_primary(row, complete)
 

@@ -216,7 +216,9 @@ def _choose_processes(connection: ClusterConnection, target: Target) -> tuple[di
     top = ClusterUsage(connection).top(PROCESSES_MAX - len(processes), "cpu", target.job_ids, functions=False)
     processes |= {x["worker_id"]: {key: x[key] for key in ("node_id", "kind", "name")} for x in top["processes"]}
     if top["processes_total"] > len(top["processes"]):
-        target.notes.append(f"only the {len(top['processes'])} busiest of {top['processes_total']:,} processes are in")
+        target.notes.append(
+            f"only the {len(top['processes'])} busiest of {top['processes_total']:,} processes are included"
+        )
     return processes, top["unanswered"]
 
 
@@ -270,4 +272,6 @@ def _add_notes(connection: ClusterConnection, target: Target, sampled: Sequence[
     if target.kind == "task":
         row = ClusterState(connection).get("tasks", target.id)["row"]
         if row is not None and (row["end_time_ms"] or row["worker_id"] not in target.processes):
-            target.notes.append("the task left its worker during the profile, so later tasks of that worker may be in")
+            target.notes.append(
+                "the task left its worker during the profile, so later tasks of that worker may be included"
+            )

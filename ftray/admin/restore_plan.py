@@ -55,7 +55,7 @@ from ftray.gcs.state.tables import (
 from ftray.ids import group_among
 from ftray.wire.values import ActorCreation
 
-REASON = "a backup that does not know it was restored"
+REASON = "it is not in the backup that was restored"
 NO_NODE_FITS = {"ftray.restoring": 1.0}
 
 
@@ -293,7 +293,7 @@ class _Planner:
         self._plan.kept.append(present)
         if present.actor_id in self._states:
             self._plan.warnings.append(
-                f"the durable actor {present.name or present.class_name!r} keeps its own state: for that of the "
+                f"the durable actor {present.name or present.class_name!r} keeps its own state: to use that of the "
                 "backup, run `ftray kill-actor` and restore again"
             )
 

@@ -162,7 +162,7 @@ class LargeValues:
         access = self._access(stub.job)
         started_s = system.monotonic()
         asked: set[bool] = set()
-        why = "its task is not known any more"
+        why = "its task is no longer known"
         while True:
             attempted_s = system.monotonic()
             try:

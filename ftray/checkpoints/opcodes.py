@@ -24,7 +24,7 @@ _FRAME_HEADER_BYTES = 9
 
 def opcodes_among(payload: bytearray | mmap, start: int, offsets: Iterable[int]) -> list[int]:
     """The offsets at which an opcode begins, of the valid pickle that begins at `start`."""
-    found = []
+    found: list[int] = []
     position = start
     for offset in sorted(offsets):
         while position < offset:

@@ -66,7 +66,7 @@ class _FormerHead:
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is GcsHello:
             leader, endpoints = self._where()
-            link.send(GcsFollower(leader, "it was removed, and is no head any more", -1, tuple(endpoints)))
+            link.send(GcsFollower(leader, "it was removed, and is no longer a head", -1, tuple(endpoints)))
         elif type(message) is GcsPing:
             link.send(message)
 
@@ -138,7 +138,7 @@ class GcsHost:
 
         if self._files.exists(Path(directory, HEADS_JOURNAL_NAME)):
             raise JournalOpenError(
-                f"the directory {directory} is that of one of several heads: start this head as that one again (--host "
+                f"the directory {directory} belongs to one of several heads: start this head as that one again (--host "
                 "and --port, and --heads if there is a list), or with another directory"
             )
         reactor = self._reactor

@@ -53,8 +53,8 @@ def check_labels(labels: Mapping[str, str]) -> None:
     """Raises ValueError for an end that is no time, which would otherwise have no effect."""
     if labels.get(ENDS_LABEL, "").strip() and not end_of(labels):
         raise ValueError(
-            f"the label {ENDS_LABEL} is {labels[ENDS_LABEL]!r}, which is no time in seconds since the epoch: write it "
-            "as `date +%s` does, or leave it out"
+            f"the label {ENDS_LABEL} is {labels[ENDS_LABEL]!r}, which is not a time in seconds since the epoch: "
+            "write it as `date +%s` does, or leave it out"
         )
 
 

@@ -183,7 +183,7 @@ class ActorManager:
                     continue
                 if known.leftover is not None and known.leftover.incarnation == incarnation:
                     continue
-            reason = "the GCS does not know this actor" if known is None else "this life of the actor has ended"
+            reason = "the GCS does not know this actor" if known is None else "this incarnation of the actor has ended"
             self._queued.append(ToNode(node_id, StopActor(actor_id, incarnation, False, reason)))
 
     def _resend(self, actor_id: bytes) -> None:

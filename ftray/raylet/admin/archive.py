@@ -72,7 +72,7 @@ class Archive(FailsAlone):
     def tick(self) -> None:
         if not self._info.head:
             for node_id in list(self._sources):
-                self._drop(node_id, "this node is no head any more")
+                self._drop(node_id, "this node is no longer a head")
         now_ms = self._reactor.now_ms()
         self._dials_left = DIALS_PER_TICK
         for source in islice([each for each in self._sources.values() if each.due_ms <= now_ms], DIALS_PER_TICK):
@@ -95,7 +95,7 @@ class Archive(FailsAlone):
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         source: _Source = link.tag
         if not isinstance(message, ToolReply):
-            raise ProtocolError(f"{type(message).__name__} is no answer to a query")
+            raise ProtocolError(f"{type(message).__name__} is not an answer to a query")
         if message.error:
             raise ProtocolError(f"the node gives no copies of its logs and samples: {message.error:.200}")
         try:

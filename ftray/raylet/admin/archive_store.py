@@ -161,7 +161,7 @@ class ArchiveStore:
     def add(self, node_id: str, update: Update, now_s: float) -> None:
         """Raises ValueError for an invalid update, and then changes nothing."""
         if len(update.pieces) > FILES_MAX or not all(LOG_NAME.fullmatch(each.name) for each in update.pieces):
-            raise ValueError("it has too many files, or one that is no log")
+            raise ValueError("it has too many files, or one that is not a log")
         if len(update.samples) % PACKED.size or len(update.samples) > SAMPLES_KEPT * PACKED.size:
             raise ValueError("its samples have the wrong size")
         if not all(map(math.isfinite, chain.from_iterable(PACKED.iter_unpack(update.samples)))):

@@ -177,7 +177,7 @@ class Actors:
             if other.incarnation > message.incarnation:  # The request is stale, or the heads' state is an old copy.
                 self._report_unplaced(actor, "a later incarnation of the actor still runs on the node")
                 return
-            self._kill(other, "a later life of the actor begins")
+            self._kill(other, "a later incarnation of the actor starts")
         environment, actor.durable, ends_with_node = options_in(creation)
         actor.must_stay = ends_with_node and not (actor.owner or actor.restartable or actor.durable)
         if not environment:

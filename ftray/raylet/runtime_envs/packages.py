@@ -70,7 +70,7 @@ def check_members(archive: zipfile.ZipFile, bytes_max: int) -> None:
         if kind == stat.S_IFLNK:
             raise PackageError(f"its member {name!r} is a symbolic link: pack the file that it points to")
         if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
-            raise PackageError(f"its member {name!r} is no file")
+            raise PackageError(f"its member {name!r} is not a regular file")
         total += info.file_size
     if total > bytes_max:
         raise PackageError(
@@ -100,7 +100,7 @@ def unpack(data: bytes, digest: bytes, folder: str, bytes_max: int, stopped: Cal
                 _extract(archive, info, part)
         os.rename(part, folder)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError) as error:
-        raise PackageError(f"it is no usable zip file: {error}") from None
+        raise PackageError(f"it is not a usable zip file: {error}") from None
     finally:
         shutil.rmtree(part, ignore_errors=True)
 

@@ -143,7 +143,7 @@ class LibraryServers:
                 server.progress_s = now_s
             is_stalled = now_s - server.progress_s > STALL_S
             if now_s - server.loading_since_s > LOAD_S or (is_stalled and server.sent):
-                self._end(server, "its import does not end")
+                self._end(server, "its import does not finish")
             elif is_stalled or now_s - server.loading_since_s > HOLD_S:  # A slow disk may be the cause.
                 while server.held:
                     self._give_back(server.held.pop(next(iter(server.held))))

@@ -235,7 +235,7 @@ def test_a_package_that_is_damaged_or_not_there() -> None:
         (put_package(b"one", Manifest(3, 4), [b"eno"]), "is damaged: its content does not match its name"),
         (put_package(b"two", Manifest(8, 4), [b"twoo"]), "is damaged: part 2 of 2 is missing"),
         (put_package(b"three", Manifest(1 << 40, 4), []), "over the limit"),
-        (put_package(b"four", Manifest(4, 4), [b"four"]), "no usable zip"),
+        (put_package(b"four", Manifest(4, 4), [b"four"]), "not a usable zip"),
         (package_uri(b"never uploaded", "zip"), "is not in this cluster"),
     ]
     for uri, words in cases:

@@ -358,12 +358,12 @@ def archive(*members: tuple[str, bytes, int]) -> bytes:
         (archive(("a/../../evil", b"x", 0o644)), "would lie outside"),
         (archive(("/evil", b"x", 0o644)), "would lie outside"),
         (archive(("link", b"/etc", stat.S_IFLNK | 0o777), ("link/evil", b"x", 0o644)), "is a symbolic link"),
-        (archive(("fifo", b"", stat.S_IFIFO | 0o644)), "is no file"),
+        (archive(("fifo", b"", stat.S_IFIFO | 0o644)), "is not a regular file"),
         (archive(("big", bytes(LIMIT + 1), 0o644)), "over the limit"),
-        (b"PK\x03\x04 not really", "no usable zip"),
-        (b"", "no usable zip"),
-        (archive(("a", b"x", 0o644))[:-10], "no usable zip"),
-        (archive(("a", b"hello", 0o644)).replace(b"hello", b"jello"), "no usable zip"),
+        (b"PK\x03\x04 not really", "not a usable zip"),
+        (b"", "not a usable zip"),
+        (archive(("a", b"x", 0o644))[:-10], "not a usable zip"),
+        (archive(("a", b"hello", 0o644)).replace(b"hello", b"jello"), "not a usable zip"),
     ],
 )
 def test_a_bad_package_leaves_nothing(tmp_path: Path, data: bytes, words: str) -> None:

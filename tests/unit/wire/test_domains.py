@@ -9,7 +9,7 @@ from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL, check_labels, end_of, m
 
 @pytest.mark.parametrize("text", ["tomorrow", "2026-12-31T10:00", "1798711200000", "-5", "1e9"])
 def test_an_end_that_is_no_time_is_refused(text):
-    with pytest.raises(ValueError, match="no time in seconds"):
+    with pytest.raises(ValueError, match="not a time in seconds"):
         check_labels({ENDS_LABEL: text})
 
 
