@@ -52,7 +52,6 @@ from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
 from ftray.wire.internal_errors import log_error
-from ftray.wire.node_queries import GetAutoscalerStatus, Replicate
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.resolver import NAMES
@@ -63,6 +62,7 @@ if TYPE_CHECKING:
     from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.base.query_server import Query
     from ftray.raylet.dashboard import DashboardSupervisor
+    from ftray.wire.node_queries import Replicate
 
 log = logging.getLogger("ftray.raylet")
 
@@ -232,8 +232,8 @@ class Node:
         )
         if hosting is not None:
             self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
-            raylet.query_server.register(GetAutoscalerStatus, self.autoscaler.on_query)
-            raylet.query_server.register(Replicate, partial(self._replicate, hosting, events.announce_again))
+            route = partial(self._route_head_queries, self.autoscaler, hosting, events.announce_again)
+            raylet.query_server.register_later(route)
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
 
@@ -249,6 +249,12 @@ class Node:
             return None
         self._storage.keep(hosting.directory)  # the journal of an idle cluster is old, and needed
         return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
+
+    def _route_head_queries(self, autoscaler: AutoscalerHost, hosting: GcsHost, announce: Callable[[], None]) -> None:
+        from ftray.wire.node_queries import GetAutoscalerStatus, Replicate
+
+        self.raylet.query_server.register(GetAutoscalerStatus, autoscaler.on_query)
+        self.raylet.query_server.register(Replicate, partial(self._replicate, hosting, announce))
 
     def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query[Replicate]) -> None:
         """A new head is about to join. Raises ValueError."""

@@ -21,18 +21,11 @@ from ftray.ids import lease_base
 from ftray.memory.node.idle_owners import replace_idle_owners
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.driver_notices import DriverNotices
-from ftray.raylet.admin.exposure import exposed_copies
 from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.last_output import LastOutput
-from ftray.raylet.admin.local_status import LocalStatus
-from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.metrics import NodeMetrics
 from ftray.raylet.admin.node_calls import NodeCalls
-from ftray.raylet.admin.object_copies import on_object_copies
 from ftray.raylet.admin.process_queries import ProcessQueries
-from ftray.raylet.admin.queries import StateQueries, on_stop
-from ftray.raylet.admin.query_relay import QueryRelay
-from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.spill_hints import SpillHints
 from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
@@ -98,7 +91,6 @@ from ftray.succession.node.service import Succession, View
 from ftray.waits.facts import FactsWanted
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n
-from ftray.wire import node_queries as q
 from ftray.wire import owner_messages as o
 from ftray.wire.fence_messages import FenceLease, LeaseSettled
 from ftray.wire.group_messages import GroupMessage
@@ -255,7 +247,13 @@ class Raylet:
         self._archive: tuple[ArchiveFeed, Archive] | None = None
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
-        self.query_server = self._query_server(control)
+        self.process_queries = ProcessQueries(
+            reactor, services, node_id, clients, store, actors, self.supervisor, self.memory, queries, self.timeline
+        )
+        self.store_sizes = StoreSizes(node_id, store, loads, peers.alive)
+        loads.on_received.subscribe(self.store_sizes.on_load)
+        self.query_server = QueryServer()
+        self.query_server.register_later(partial(self._route_queries, control))
         self._explain_waits()
 
         self._route_clients()
@@ -408,7 +406,17 @@ class Raylet:
     def _on_remote_liveness_check(self, client: Client, message: m.CheckLiveness) -> None:
         self.succession.when_decided(partial(self.liveness.on_check_liveness, client, message))
 
-    def _query_server(self, control: NodeControl) -> QueryServer:
+    def _route_queries(self, control: NodeControl) -> None:
+        """Runs when the first query arrives, and builds the components that do nothing but answer queries."""
+        from ftray.raylet.admin.exposure import exposed_copies
+        from ftray.raylet.admin.local_status import LocalStatus
+        from ftray.raylet.admin.log_queries import LogQueries
+        from ftray.raylet.admin.object_copies import on_object_copies
+        from ftray.raylet.admin.queries import StateQueries, on_stop
+        from ftray.raylet.admin.query_relay import QueryRelay
+        from ftray.raylet.admin.reclaim import Reclaimer
+        from ftray.wire import node_queries as q
+
         reactor = self.reactor
         gcs = self.gcs
         clients = self.clients
@@ -419,7 +427,6 @@ class Raylet:
         demand = self.demand
         supervisor = self.supervisor
         services = self.services
-        node_id = self.info.node_id
         records = self.succession.logic.records
         local = LocalStatus(
             self.info,
@@ -439,18 +446,15 @@ class Raylet:
         state = StateQueries(
             gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far, self.info, self.peers
         )
-        relay = self.query_relay = QueryRelay(reactor, self.info, self.peers)
-        processes = self.process_queries = ProcessQueries(
-            reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries, self.timeline
-        )
+        relay = QueryRelay(reactor, self.info, self.peers)
         logs = LogQueries(services, self.logs.directory)
-        stores = StoreSizes(node_id, store, self.loads, self.peers.alive)
-        self.loads.on_received.subscribe(stores.on_load)
-        server = QueryServer()
+        processes = self.process_queries
+        server = self.query_server
+        server.on_disconnected.subscribe(relay.on_disconnected)
         server.register(q.GetStatus, state.on_status)
         server.register(q.GetNode, lambda query: query.reply(local.snapshot({})))
         server.register(q.GetResources, state.on_resources)
-        server.register(q.GetStoreSizes, stores.on_query)
+        server.register(q.GetStoreSizes, self.store_sizes.on_query)
         server.register(q.ListLogs, logs.on_list)
         server.register(q.ReadLog, logs.on_read)
         server.register(q.AddToHistory, self.history.on_query)
@@ -488,7 +492,6 @@ class Raylet:
         server.register(q.ReadJobLog, self.job_logs.on_read)
         server.register(q.DeleteJobLogs, self.job_logs.on_delete)
         server.register(q.OfferJobLogs, self.job_logs.on_offer)
-        return server
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
@@ -621,7 +624,6 @@ class Raylet:
         self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
         self.memory.on_measured.subscribe(self.process_queries.on_measured)
         self.query_server.on_disconnected.subscribe(self.process_queries.on_disconnected)
-        self.query_server.on_disconnected.subscribe(self.query_relay.on_disconnected)
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
         succession.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
         succession.on_abandoned.subscribe(self.liveness.on_death)

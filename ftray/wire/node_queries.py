@@ -3,7 +3,8 @@
 Role: pure data. `queries.py` has the rules, `query_answers.py` the types of the plain answers, and
 `raylet/raylet.py` registers the handlers. The queries about waits are declared in `ftray/waits`.
 
-Every node imports this module when it starts, so the types of answers are imported only where they are decoded.
+A node imports this module for its first query, not when it starts. The types of answers are imported where they are
+decoded.
 """
 
 from __future__ import annotations

@@ -13,8 +13,11 @@ import contextlib
 import os
 from bisect import insort
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from ftray.wire.node_queries import Ranges
+if TYPE_CHECKING:
+    from ftray.wire.node_queries import Ranges
+
 
 LOGS_MAX = 2_000
 TOTAL_BYTES_MAX = 1 << 30

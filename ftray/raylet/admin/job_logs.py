@@ -23,11 +23,11 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.scheduling.budgets import job_log_disk_bytes
 from ftray.scheduling.draining import Effect, NodeContents
-from ftray.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
 from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Reactor
 
 if TYPE_CHECKING:
+    from ftray.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
     from ftray.wire.query_answers import JobLogPiece
 
 A = TypeVar("A")

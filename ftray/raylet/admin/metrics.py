@@ -23,11 +23,11 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State
 from ftray.wire.messages import FlushMetrics, ReportMetrics
 from ftray.wire.metrics import Sample, decode_report
-from ftray.wire.node_queries import GetMetrics
 from ftray.wire.reactor import Reactor
 from ftray.wire.router import Router, decode_payload
 
 if TYPE_CHECKING:
+    from ftray.wire.node_queries import GetMetrics
     from ftray.wire.query_answers import Metrics
 
 REPLY_MS = 300.0

@@ -23,15 +23,6 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.messages import ReportUsage
-from ftray.wire.node_queries import (
-    CancelAtOwner,
-    GetMemory,
-    GetPending,
-    GetProcessUsage,
-    GetStacks,
-    GetTimeline,
-    TakeProfile,
-)
 from ftray.wire.process_queries import CancelOwnedTask, GetThreads, ListEvents, ListPending, ListReferences
 from ftray.wire.queries import NodeQuery, ProcessQuery
 from ftray.wire.reactor import Link, Reactor
@@ -39,6 +30,15 @@ from ftray.wire.reactor import Link, Reactor
 if TYPE_CHECKING:
     from ftray.raylet.admin.profiles import Profiles
     from ftray.raylet.admin.usage_queries import UsageQueries
+    from ftray.wire.node_queries import (
+        CancelAtOwner,
+        GetMemory,
+        GetPending,
+        GetProcessUsage,
+        GetStacks,
+        GetTimeline,
+        TakeProfile,
+    )
     from ftray.wire.query_answers import Events, Processes, References, Threads
 
 REPLY_MS = 2_000.0

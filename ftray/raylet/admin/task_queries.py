@@ -6,7 +6,7 @@ Role: shell, under the reactor's lock.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -17,10 +17,12 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.wire.messages import ReportTasks
-from ftray.wire.node_queries import ListAttempts, ListTasks, NodeTasks, OwnerTasks
 from ftray.wire.process_queries import ListOwnedTasks
 from ftray.wire.router import Router, decode_payload
 from ftray.wire.task_reports import ProcessTasks, TaskReport, count_rows
+
+if TYPE_CHECKING:
+    from ftray.wire.node_queries import ListAttempts, ListTasks, OwnerTasks
 
 REPLY_MS = 1_500.0
 COLLECT_MS = 100.0
@@ -50,6 +52,8 @@ class TaskQueries:
         self._costs.on_report(client.job_id, report)
 
     def on_tasks(self, query: Query[ListTasks]) -> None:
+        from ftray.wire.node_queries import NodeTasks
+
         asked = query.arguments
         asked.check()
         clients = dict(self._clients.by_id)
@@ -69,6 +73,8 @@ class TaskQueries:
         self._queries.ask(clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply)
 
     def _owner_tasks(self, reply: Reply[ProcessTasks], client: Client) -> OwnerTasks:
+        from ftray.wire.node_queries import OwnerTasks
+
         # The answer may be large, so it is copied into the node's own without being decoded.
         answer = None if reply.payload is None else cast(ProcessTasks, msgspec.Raw(reply.payload))
         is_actor = self._actors.in_worker(reply.worker_id) is not None

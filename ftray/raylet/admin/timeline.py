@@ -20,12 +20,12 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
 from ftray.wire.messages import ReportTimeline
-from ftray.wire.node_queries import GetTaskStream
 from ftray.wire.process_queries import ListSpans
 from ftray.wire.router import Router, decode_payload
 from ftray.wire.task_reports import AttemptRow, TaskRow
 
 if TYPE_CHECKING:
+    from ftray.wire.node_queries import GetTaskStream
     from ftray.wire.query_answers import EndedWorkers, Spans
     from ftray.wire.task_stream import NodeStream
 

@@ -9,7 +9,7 @@ import base64
 import re
 from collections import deque
 from itertools import islice
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -22,7 +22,9 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
-from ftray.wire.node_queries import GetUtilization
+
+if TYPE_CHECKING:
+    from ftray.wire.node_queries import GetUtilization
 
 RATE_WINDOW_S = 0.5
 """The kernel's counters are too coarse for a shorter measurement."""

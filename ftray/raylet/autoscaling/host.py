@@ -21,11 +21,11 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.node_queries import GetAutoscalerStatus
 
 if TYPE_CHECKING:
     from ftray.raylet.autoscaling.provider_calls import CreateProvider
     from ftray.raylet.autoscaling.service import AutoscalerService
+    from ftray.wire.node_queries import GetAutoscalerStatus
 
 log = logging.getLogger("ftray.autoscaler")
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.gcs.client import GcsClient
@@ -21,8 +22,10 @@ from ftray.history.events import COUNTED, LOST, RELEASED, Event, node_fault
 from ftray.history.storage import decode_batch, encode_batch, key_of
 from ftray.ids import short
 from ftray.raylet.base.query_server import Query
-from ftray.wire.node_queries import AddToHistory
 from ftray.wire.reactor import Reactor
+
+if TYPE_CHECKING:
+    from ftray.wire.node_queries import AddToHistory
 
 log = logging.getLogger("ftray.raylet")
 

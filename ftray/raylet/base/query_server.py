@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from ftray.exceptions import ProtocolError
 from ftray.raylet.base.events import Event
@@ -24,12 +24,14 @@ Q = TypeVar("Q", bound=NodeQuery[Any])
 Q_co = TypeVar("Q_co", bound=NodeQuery[Any], covariant=True)
 
 
-class Query(NamedTuple, Generic[Q_co]):
+class Query(Generic[Q_co]):
     """A query that has arrived, and the way to its sender."""
 
-    link: Link
-    request: int
-    arguments: Q_co
+    # As a NamedTuple it would be shorter, but mypy would then accept any answer in `reply`.
+    def __init__(self, link: Link, request: int, arguments: Q_co) -> None:
+        self.link = link
+        self.request = request
+        self.arguments: Final = arguments
 
     def reply(self: Query[NodeQuery[A]], answer: A) -> None:
         self.link.send(ToolReply(self.request), self.arguments.encode_answer(answer))
@@ -97,7 +99,25 @@ class Query(NamedTuple, Generic[Q_co]):
 class QueryServer:
     def __init__(self) -> None:
         self._handlers: dict[str, tuple[type[NodeQuery[Any]], Callable[[Query[Any]], None]]] = {}
+        self._deferred: list[Callable[[], None]] = []
         self.on_disconnected: Event[[Link]] = Event()
+
+    def register_later(self, register_some: Callable[[], None]) -> None:
+        """Calls a function that registers handlers when the first query arrives.
+
+        Most sessions of one node never get a query, so their start need not import the declarations. The function
+        does its imports first: they may raise OSError, and it is then called again for the next query.
+        """
+        self._deferred.append(register_some)
+
+    def register_deferred(self) -> None:
+        """Raises ValueError if a module cannot be read."""
+        while self._deferred:
+            try:
+                self._deferred[0]()
+            except OSError as error:
+                raise ValueError(f"the node cannot load the code that answers queries: {error}. Try again") from None
+            del self._deferred[0]
 
     def register(self, kind: type[Q], handler: Callable[[Query[Q]], None]) -> None:
         """The handler replies at once or later, or raises ValueError to refuse the query."""
@@ -107,6 +127,7 @@ class QueryServer:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a raylet does not accept {type(message).__name__} from a CLI client")
         try:
+            self.register_deferred()
             if message.what not in self._handlers:  # Other releases read this text (`wire/releases.py`).
                 raise ValueError(f"unknown query {message.what!r}: use one of {', '.join(self._handlers)}")
             kind, handler = self._handlers[message.what]

@@ -21,7 +21,6 @@ from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
 from ftray.wire.handshake import ROLE_TOOL, python_mismatch
 from ftray.wire.messages import Message, ToolReply
-from ftray.wire.node_queries import GetRelease
 from ftray.wire.queries import tool_query
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.releases import is_older_than_previous, too_old
@@ -59,6 +58,8 @@ class VersionCheck:
         return f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
 
     def _on_open(self, link: Link) -> None:
+        from ftray.wire.node_queries import GetRelease  # A session of one node asks nobody.
+
         if mismatch := python_mismatch("this node", self._member(link), link.python_minor):
             self._on_mismatch(link, mismatch)
         else:

@@ -12,6 +12,7 @@ import socket
 import struct
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -30,8 +31,10 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import RegisterClient
-from ftray.wire.node_queries import StopJobs
 from ftray.wire.reactor import Reactor, Timer
+
+if TYPE_CHECKING:
+    from ftray.wire.node_queries import StopJobs
 
 
 class JobSettings(msgspec.Struct, array_like=True):

@@ -29,10 +29,10 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.scheduling import draining as d
-from ftray.wire.node_queries import GetDrainDeadline, StartDrain, WatchDrain
 from ftray.wire.reactor import Link, Reactor
 
 if TYPE_CHECKING:
+    from ftray.wire.node_queries import GetDrainDeadline, StartDrain, WatchDrain
     from ftray.wire.query_answers import DrainState
 
 log = logging.getLogger("ftray.raylet")

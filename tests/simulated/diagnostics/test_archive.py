@@ -58,6 +58,7 @@ def test_a_node_that_refuses_is_asked_rarely_and_an_idle_one_sends_only_its_samp
     old = cluster.add_node()
     time.sleep(1)
     handlers = old.node.raylet.query_server
+    handlers.register_deferred()
     handlers.register(FollowArchive, lambda query: asked.append(query) or query.fail("unknown query"))
     old.node.raylet._start_archive()[0]._heads.clear()  # The head redials a node that has fallen silent.
     new = cluster.add_node()

@@ -161,3 +161,18 @@ def test_a_process_has_a_handler_for_each_query_and_refuses_wrong_arguments(clus
             for arguments in wrong_arguments(kind):
                 with pytest.raises(ValueError, match=f"invalid arguments of {kind.what}"):
                     introspector(core).answer(kind.what, arguments)
+
+
+@simulated(nodes=0)
+def test_a_node_that_cannot_load_its_handlers_refuses_the_query_and_tries_again(cluster):
+    errors = [OSError("Too many open files")]
+
+    def register():
+        if errors:
+            raise errors.pop()
+
+    head = cluster.world.cluster.heads[0]
+    head.node.raylet.query_server.register_later(register)
+    with pytest.raises(FtrayError, match="cannot load the code that answers queries"):
+        cluster.query(head, "release")
+    assert cluster.query(head, "release")["previous"]

@@ -278,6 +278,7 @@ class Stranger:
         }
         message, payload = values.message(likely.get(role, MESSAGES), list(raylet.peer_server.client_router.routes))
         if type(message) is m.ToolQuery:
+            raylet.query_server.register_deferred()
             message.what = self.rng.choice([each for each in raylet.query_server._handlers if each != "stop"])
         elif type(message) is m.GcsCommand:
             message.sequence = self.sequence = self.sequence + 1
