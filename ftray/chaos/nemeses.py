@@ -19,6 +19,7 @@ from ftray.chaos.target import FaultContext, name_of
 from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import NodeProcess
 from ftray.gcs.state.tables import ActorState
+from ftray.wire.node_queries import GetNode
 
 CLEANED_MS = 20_000.0
 POLL_S = 0.005
@@ -159,8 +160,9 @@ def _kill_driver(context: FaultContext) -> Injection:
         raise NoVictimError("there was no driver except the first")
     driver = context.rng.choice(others)
     pid = driver.process.pid
-    status = context.ask(context.home) or {"drivers": []}
-    job = next((row["job_id"] for row in status["drivers"] if row["pid"] == pid), "")
+    status = context.ask(context.home, GetNode())
+    drivers = [] if status is None else status["drivers"]
+    job = next((row["job_id"] for row in drivers if row["pid"] == pid), "")
     driver.killed = True
     at_ms = injector.send(context.kill, pid)
     cleaned: list[float] = []

@@ -19,6 +19,7 @@ from ftray.chaos.injector import Injection, Victim, board_of, other_nodes, tasks
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import NodeProcess
+from ftray.wire.node_queries import GetStatus
 
 DELAY_MS = 50.0
 LOSS_RATE = 0.1
@@ -150,5 +151,6 @@ def _wait_while(context: FaultContext, holds: Callable[[], bool], deadline_ms: f
 def _counts_as_alive(context: FaultContext, node: NodeProcess) -> bool:
     """Whether the cluster counts a node as alive. This is also true if that is unknown, because the asked node or the
     heads do not answer."""
-    tables = (context.ask(context.home, "status") or {}).get("gcs")
+    status = context.ask(context.home, GetStatus())
+    tables = None if status is None else status["gcs"]
     return tables is None or any(row["pid"] == node.pid and row["state"] != "DEAD" for row in tables["nodes"])

@@ -13,6 +13,7 @@ from ftray.chaos.judging import Usage
 from ftray.chaos.target import FaultContext
 from ftray.exceptions import CHAOS_VARIABLE
 from ftray.session import dir_lock
+from ftray.wire.node_queries import GetMemory, GetNode, ListActorStates
 
 MARK = CHAOS_VARIABLE
 """An environment variable that all processes of a run have."""
@@ -23,8 +24,8 @@ def in_nodes(context: FaultContext) -> list[str]:
     found = []
     for node in list(context.cluster.nodes):
         name = f"node {node.node_id[:6]}"
-        status = context.ask(node)
-        memory = context.ask(node, "memory")
+        status = context.ask(node, GetNode())
+        memory = context.ask(node, GetMemory())
         if status is None or memory is None:
             found.append(f"{name} does not answer")
             continue
@@ -38,7 +39,8 @@ def in_nodes(context: FaultContext) -> list[str]:
             found.append(f"{name}: {len(actors)} actors, including {actors[0]['running']}")
         if memory["objects"]:
             found.append(f"{name}: {len(memory['objects'])} objects in the store, including {memory['objects'][0]}")
-        if states := (context.ask(node, "actor_states") or {}).get("actor_states"):
+        held = context.ask(node, ListActorStates())
+        if held is not None and (states := held["actor_states"]):
             found.append(f"{name}: the state of {len(states)} durable actors, including {states[0]}")
     return found
 

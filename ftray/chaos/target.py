@@ -14,7 +14,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from ftray.chaos import task_marks
 from ftray.chaos.board import Board
@@ -25,7 +25,11 @@ from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 from ftray.exceptions import FtrayError
 from ftray.session import signals
+from ftray.wire.node_queries import GetNode, StartDrain
+from ftray.wire.queries import NodeQuery
 from ftray.wire.tool_client import ToolClient, ToolError
+
+A = TypeVar("A")
 
 ASK_S = 2.0
 LEADER_S = 0.3
@@ -72,20 +76,19 @@ class FaultContext:
         drivers = {each.process.pid: f"driver {each.number}" for each in self.drivers if not each.is_gone}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
-    def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:
+    def ask(self, node: NodeProcess, query: NodeQuery[A]) -> A | None:
         """A node's reply to a query, or None if it does not answer."""
         if not node.ready or node.pid in self.stopped:
             return None
         try:
-            return self.query(node, what, ASK_S)
+            return self.query(node, query, ASK_S)
         except (OSError, FtrayError, ToolError):
             return None
 
-    def query(self, node: NodeProcess, what: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+    def query(self, node: NodeProcess, query: NodeQuery[A], timeout_s: float) -> A:
         """Queries a node as the CLI does. Raises OSError, FtrayError, ToolError."""
         with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(self.cluster.token), timeout_s=timeout_s) as tool:
-            answer: dict[str, Any] = tool.query(what, **arguments)
-            return answer
+            return tool.ask(query)
 
     def running(self) -> dict[int, str]:
         """The current task of each process, according to the trace."""
@@ -101,7 +104,7 @@ class FaultContext:
 
     def workers(self) -> list[tuple[NodeProcess, dict[str, Any]]]:
         """All worker processes, with their nodes."""
-        answers = [(node, self.ask(node)) for node in list(self.cluster.nodes)]
+        answers = [(node, self.ask(node, GetNode())) for node in list(self.cluster.nodes)]
         return [
             (node, row) for node, status in answers if status is not None for row in status["workers"] if row["pid"]
         ]
@@ -164,7 +167,7 @@ class FaultContext:
 
     def drain(self, node: NodeProcess) -> None:
         """Drains a node and removes it. Raises ClusterError if it does not exit gracefully."""
-        self.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
+        self.query(node, StartDrain(DRAIN_S, "by ftray chaos"), DRAINED_S)
         node.wait(DRAINED_S)
         self.cluster.remove_node(node)
         if node.process.returncode:

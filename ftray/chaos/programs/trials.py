@@ -28,6 +28,7 @@ from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.target import DRAIN_S, FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
+from ftray.wire.node_queries import GetNode
 
 WEIGHTS = {Kind.KILL_NODE: 4, Kind.KILL_WORKER: 3, Kind.DRAIN: 2, Kind.FREEZE_NODE: 1}
 DELAYS_MS = (0, 0, 0, 0, 1, 3, 10, 30)
@@ -123,7 +124,7 @@ class Trials:
         context = self._context
         with self._lock:
             if fault.kind == Kind.KILL_WORKER:
-                statuses = [context.ask(node) for node in (context.home, *self._nodes.values())]
+                statuses = [context.ask(node, GetNode()) for node in (context.home, *self._nodes.values())]
                 rows = [row for each in statuses if each is not None for row in each["workers"] if row["pid"]]
                 pids = sorted(row["pid"] for row in rows if row["actor_id"] or row["lease_id"])
                 pids = pids or sorted(row["pid"] for row in rows)  # idle ones may own objects

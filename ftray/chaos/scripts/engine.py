@@ -44,6 +44,7 @@ from ftray.chaos.verdicts.observation import Observation
 from ftray.cluster_utils import Cluster
 from ftray.session import checkpoint_copies, scratch
 from ftray.session.machine import usable_cpus
+from ftray.wire.node_queries import GetPending, GetStacks
 
 REFERENCES = 3
 REPEATS_MAX = 5
@@ -213,9 +214,10 @@ class ScriptEngine(Engine):
                 [
                     row
                     for node in context.cluster.list_all_nodes()
-                    for row in (context.ask(node, what) or {}).get("processes", ())
+                    if (answer := context.ask(node, query)) is not None
+                    for row in answer["processes"]
                 ]
-                for what in ("pending", "stack")
+                for query in (GetPending(), GetStacks())
             )
             lines = hangs.describe(driver.process.pid, (now_ms - driver.begin_ms) / 1000, pending, stacks)
             if driver.process.poll() is None:
