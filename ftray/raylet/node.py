@@ -270,7 +270,7 @@ class Node:
                 self.raylet.state_replica.gain_directory(directory)
                 announce()
         new_directory = hosting.directory if changed and not had_directory else ""
-        query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory})
+        query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory or ""})
 
     # --- the main task ------------------------------------------------------------------------------------------------
 

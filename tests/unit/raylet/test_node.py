@@ -444,7 +444,7 @@ def test_the_status_of_a_node_at_rest(node: NodeProcess, tool: Tool) -> None:
     assert status["gcs"]["counts"] == {"nodes": {"ALIVE": 1}, "jobs": {}, "actors": {}}
     assert status["store"]["used_bytes"] == 0
     tool.send(tool.link, m.ToolQuery(2, "weather"))
-    assert "use one of status" in tool.take(m.ToolReply)[0].error
+    assert "status" in tool.take(m.ToolReply)[0].error.partition("use one of ")[2].split(", ")
 
 
 # --- the end ----------------------------------------------------------------------------------------------------------
