@@ -58,6 +58,6 @@ def command(**options: Any) -> None:
       1  a benchmark failed, or the other system is unavailable
       2  usage error
     """
-    from ftray.perf.microbenchmark import main as run
+    from ftray.perf.micro.microbenchmark import main as run
 
     sys.exit(run(**options))

@@ -18,10 +18,10 @@ from dataclasses import astuple
 from typing import Any
 
 from ftray.perf import sampling
-from ftray.perf.definitions import BENCHMARKS, Benchmark
-from ftray.perf.growth import GROWTH, Growth
-from ftray.perf.measures import Samples, init_arguments
-from ftray.perf.pools import PEERS
+from ftray.perf.micro.definitions import BENCHMARKS, Benchmark
+from ftray.perf.micro.growth import GROWTH, Growth
+from ftray.perf.micro.measures import Samples, init_arguments
+from ftray.perf.micro.pools import PEERS
 from ftray.perf.processes import cpu_ns, descendants, keep, process_name
 
 PREFIX = "measured: "

@@ -15,14 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from ftray.exceptions import FtrayError
-from ftray.perf import measures, sampling
+from ftray.perf import sampling
 from ftray.perf.child import PREFIX
-from ftray.perf.definitions import Benchmark
 from ftray.perf.figures import Figures, figures
-from ftray.perf.growth import Cost, Growth
 from ftray.perf.isolation import private_home
-from ftray.perf.pools import PEERS
-from ftray.perf.results import OURS, CpuUsage, Profile
+from ftray.perf.micro import measures
+from ftray.perf.micro.definitions import Benchmark
+from ftray.perf.micro.growth import Cost, Growth
+from ftray.perf.micro.pools import PEERS
+from ftray.perf.micro.results import OURS, CpuUsage, Profile
 from ftray.session import scratch
 
 OTHERS_BUDGET_S = 60.0

@@ -6,7 +6,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from external.libraries.telemetry import TELEMETRY_OFF
+
+from ftray.perf.libraries.telemetry import TELEMETRY_OFF
 
 TIMEOUT_S = 600
 

@@ -10,11 +10,10 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
-from external.libraries.harness import PROGRAMS
-from external.libraries.telemetry import private_home
 
 from ftray.api.absent import ABSENT, ABSENT_NAMES
 from ftray.api.calls.options import UNSUPPORTED
+from ftray.perf.libraries.telemetry import private_home
 
 EXPLAINED = {
     "{}:{}".format(*name.removeprefix("ftray").rpartition(".")[::2]).removeprefix(".")
@@ -70,7 +69,7 @@ def surfaces(tmp_path_factory: pytest.TempPathFactory) -> tuple[Surface, Surface
     home = tmp_path_factory.mktemp("home")
 
     def run(*arguments: str | Path) -> str:
-        command = [sys.executable, PROGRAMS / "api_surface.py", *arguments]
+        command = [sys.executable, Path(__file__).with_name("api_surface.py"), *arguments]
         return subprocess.check_output(command, env={**os.environ, **private_home(home)}, encoding="utf-8")
 
     (home / "ray.json").write_text(rays := run("ray"), encoding="utf-8")

@@ -6,7 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from external.libraries.harness import (
+
+from ftray.perf.libraries.harness import (
     FTRAY_RUN,
     NODE,
     WORKLOADS,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from ftray.perf.definitions import BENCHMARKS
 from ftray.perf.environment import version_of
+from ftray.perf.micro.definitions import BENCHMARKS
 from ftray.perf.runner import BenchmarkError, measure
 
 RECORDER = """

@@ -9,12 +9,13 @@ import sys
 from typing import Any
 
 import pytest
-from memory_bench import report
-from memory_bench.child import load
-from memory_bench.launch import CHECKOUT, TESTS, Setup, measure
-from memory_bench.rows import Row, select
-from memory_bench.run import Run
-from memory_bench.systems import Ftray
+
+from ftray.perf.memory import report
+from ftray.perf.memory.child import load
+from ftray.perf.memory.launch import CHECKOUT, TESTS, Setup, measure
+from ftray.perf.memory.rows import Row, select
+from ftray.perf.memory.run import Run
+from ftray.perf.memory.systems import Ftray
 
 pytestmark = pytest.mark.heavy
 
@@ -44,7 +45,7 @@ def test_a_program_with_a_session_of_its_own_passes_its_check(row: Row) -> None:
 
 
 def test_the_command_compares_two_checkouts() -> None:
-    command = [sys.executable, "-m", "memory_bench", "in-flight", "--scale=0.01", f"--other={CHECKOUT}", "--json"]
+    command = [sys.executable, "-m", "ftray.perf.memory", "in-flight", "--scale=0.01", f"--other={CHECKOUT}", "--json"]
     environment = {**os.environ, "PYTHONPATH": f"{CHECKOUT}{os.pathsep}{TESTS}"}
     [row] = json.loads(subprocess.check_output(command, env=environment, timeout=50))["rows"]
     assert row["systems"]["other"]["time_over_ftray"] > 0

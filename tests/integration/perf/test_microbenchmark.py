@@ -16,9 +16,9 @@ import pytest
 from support.processes import MARK, ROOT, marked, wait_for_none, wait_until
 
 from ftray.chaos import machines
-from ftray.perf.definitions import BENCHMARKS
-from ftray.perf.growth import GROWTH, Growth
-from ftray.perf.microbenchmark import main
+from ftray.perf.micro.definitions import BENCHMARKS
+from ftray.perf.micro.growth import GROWTH, Growth
+from ftray.perf.micro.microbenchmark import main
 from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
 
 BY_NAME = {each.name: each for each in BENCHMARKS}

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from memory_bench.launch import CHECKOUT, TESTS
+
+from ftray.perf.memory.launch import CHECKOUT, TESTS
 
 
 @pytest.mark.slow
@@ -17,7 +18,7 @@ from memory_bench.launch import CHECKOUT, TESTS
 @pytest.mark.parametrize("name", ["map_integers", pytest.param("everyday", marks=pytest.mark.long)])
 def test_a_trial_writes_its_page_and_leaves_the_manual_alone(name: str, tmp_path: Path) -> None:
     published = (CHECKOUT / "docs" / "benchmarks.json").read_bytes()
-    command = [sys.executable, "-m", "published_bench", name, "--scale=0.01", f"--out={tmp_path}"]
+    command = [sys.executable, "-m", "ftray.perf.published", name, "--scale=0.01", f"--out={tmp_path}"]
     subprocess.run(command, env={**os.environ, "PYTHONPATH": f"{CHECKOUT}{os.pathsep}{TESTS}"}, check=True)
     for outcomes in json.loads((tmp_path / "benchmarks.json").read_text())["rows"].values():
         [ours], [theirs] = outcomes.values()

@@ -15,16 +15,16 @@ import pytest
 from rich.console import Console
 
 from ftray.chaos import machines
-from ftray.perf import microbenchmark
-from ftray.perf.definitions import BENCHMARKS, Benchmark
 from ftray.perf.figures import Figures, Limit, figures, ratio, shown, verdict
-from ftray.perf.growth import GROWTH, Cost, Growth, holds
-from ftray.perf.measures import ideal_s, rates
-from ftray.perf.microbenchmark import measured, measured_growth, select, systems_for, tables
-from ftray.perf.page import page, update, write
-from ftray.perf.plot import Series, log_log
-from ftray.perf.pools import PEERS
-from ftray.perf.results import CpuUsage, GrowthRow, Profile, Row, as_object
+from ftray.perf.micro import microbenchmark
+from ftray.perf.micro.definitions import BENCHMARKS, Benchmark
+from ftray.perf.micro.growth import GROWTH, Cost, Growth, holds
+from ftray.perf.micro.measures import ideal_s, rates
+from ftray.perf.micro.microbenchmark import measured, measured_growth, select, systems_for, tables
+from ftray.perf.micro.page import page, update, write
+from ftray.perf.micro.plot import Series, log_log
+from ftray.perf.micro.pools import PEERS
+from ftray.perf.micro.results import CpuUsage, GrowthRow, Profile, Row, as_object
 from ftray.perf.runner import BenchmarkError
 from ftray.perf.sampling import HotSpot, Sampled, hottest
 

@@ -5,15 +5,16 @@ from __future__ import annotations
 from xml.etree import ElementTree
 
 import pytest
-from memory_bench.launch import CHECKOUT
-from memory_bench.rows import select
-from published_bench import everyday
-from published_bench.__main__ import read, resumed
-from published_bench.chart import chart
-from published_bench.page import headlines, page, readme_with
-from published_bench.results import Results
-from published_bench.rows import DASK, EVERYDAY, SORTS, SPOT
-from spot_bench.programs import PROGRAMS
+
+from ftray.perf.everyday import programs as everyday
+from ftray.perf.memory.launch import CHECKOUT
+from ftray.perf.memory.rows import select
+from ftray.perf.published.__main__ import read, resumed
+from ftray.perf.published.chart import chart
+from ftray.perf.published.page import headlines, page, readme_with
+from ftray.perf.published.results import Results
+from ftray.perf.published.rows import DASK, EVERYDAY, SORTS, SPOT
+from ftray.perf.spot.programs import PROGRAMS
 
 ROWS = {
     "join": {"ftray": [1.0], "dask": [2.0]},

@@ -1,0 +1,1 @@
+"""The suite `compaction`: how the compaction of its journal delays a head."""

@@ -1,0 +1,1 @@
+"""The suite `everyday`: programs with pools and queues, beside `multiprocessing` and joblib."""

@@ -1,0 +1,1 @@
+"""The suite `micro`: single operations, as `ftray microbenchmark` measures them."""

@@ -1,0 +1,1 @@
+"""The suite `pages`: the dashboard's pages on a large cluster."""

@@ -1,0 +1,1 @@
+"""The suite `preload`: the start of workers that import a large library."""

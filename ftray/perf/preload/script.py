@@ -1,0 +1,181 @@
+"""`bench_preload_child.py REQUEST RESULT`: takes one measurement of bench_preload.py, and writes its figures to RESULT.
+
+The driver never imports the measured library itself, except as Ray Tune does. Workers get this program's functions by
+value, as those of any script. Nothing that it starts outlives it, and it stops when its standard input closes.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from ftray.perf.memory.run import check
+from ftray.perf.memory.systems import CPUS, POLL_S, started
+from ftray.perf.processes import cpu_percent, descendants, keep
+
+STORE_BYTES = 200 << 20
+IDLE_WINDOW_S = 1.0
+IDLE_PERCENT = 10
+"""Of one core. Ray's processes never stop polling."""
+ANSWER = 6
+
+
+def use_pandas() -> int:
+    import pandas
+
+    return int(pandas.DataFrame({"x": [1, 2, 3]})["x"].sum())
+
+
+def use_torch() -> int:
+    import torch
+
+    return int(torch.tensor([1, 2, 3]).sum())
+
+
+@dataclass(frozen=True)
+class Bench:
+    api: Any
+    use: Callable[[], int]
+    counts: dict[str, int]
+    init_began_s: float
+
+
+def session_pids() -> list[int]:
+    """The driver and all that it has started. Its parent adopts the processes that detach themselves."""
+    return descendants(os.getppid())
+
+
+def wait_until_idle() -> None:
+    while True:
+        pids = session_pids()
+        if cpu_percent(pids, lambda: time.sleep(IDLE_WINDOW_S)) < IDLE_PERCENT and set(session_pids()) <= set(pids):
+            return
+
+
+def session_pss_bytes() -> int:
+    total = 0
+    for pid in session_pids():
+        with suppress(psutil.NoSuchProcess):
+            total += psutil.Process(pid).memory_full_info().pss
+    return total
+
+
+def actor_class(use: Callable[[], int]) -> type:
+    class User:
+        def __init__(self) -> None:
+            self.result = use()
+
+        def answer(self) -> tuple[int, int]:
+            return self.result, os.getpid()
+
+    return User
+
+
+def seconds_to_recover(pid: int, answer: Callable[[], tuple[int, int]]) -> float:
+    began_s = time.perf_counter()
+    os.kill(pid, signal.SIGKILL)
+    result, successor = answer()
+    elapsed_s = time.perf_counter() - began_s
+    check("the result, and whether another process gave it", (result, successor != pid), (ANSWER, True))
+    return elapsed_s
+
+
+def restart(bench: Bench) -> dict[str, float]:
+    actor = bench.api.remote(max_restarts=-1, max_task_retries=-1)(actor_class(bench.use)).remote()
+
+    def answer() -> tuple[int, int]:
+        return bench.api.get(actor.answer.remote())
+
+    return {"seconds": statistics.median(seconds_to_recover(answer()[1], answer) for _ in range(bench.counts["kills"]))}
+
+
+def retry(bench: Bench) -> dict[str, float]:
+    use = bench.use
+
+    @bench.api.remote(max_retries=1)
+    def task(marker: str) -> tuple[int, int]:
+        result = use()
+        if not os.path.islink(marker):
+            os.symlink(str(os.getpid()), marker)  # A link appears together with its content.
+            time.sleep(3600)
+        return result, os.getpid()
+
+    def once(marker: str) -> float:
+        ref = task.remote(marker)
+        while not os.path.islink(marker):
+            if bench.api.wait([ref], timeout=POLL_S)[0]:
+                bench.api.get(ref)  # It has failed.
+        return seconds_to_recover(int(os.readlink(marker)), lambda: bench.api.get(ref))
+
+    return {"seconds": statistics.median(once(os.path.abspath(f"victim-{n}")) for n in range(bench.counts["kills"]))}
+
+
+def first(bench: Bench) -> dict[str, float]:
+    check("the result", bench.api.get(bench.api.remote(bench.use).remote()), ANSWER)
+    return {"seconds": time.perf_counter() - bench.init_began_s}
+
+
+def actors(bench: Bench, idle: bool = True) -> dict[str, float]:
+    first(bench)
+    if idle:
+        wait_until_idle()
+    began_s = time.perf_counter()
+    user = bench.api.remote(actor_class(bench.use))
+    handles = [user.remote() for _ in range(bench.counts["actors"])]
+    answers = bench.api.get([handle.answer.remote() for handle in handles])
+    figures = {"seconds": time.perf_counter() - began_s, "pss_bytes": session_pss_bytes()}
+    check("the results", {result for result, _ in answers}, {ANSWER})
+    return figures
+
+
+def tune(bench: Bench) -> dict[str, float]:
+    from ray import tune
+
+    use = bench.use
+    trials = range(bench.counts["trials"])
+
+    def trial(config: dict[str, int]) -> None:
+        tune.report({"score": config["x"] * use()})
+
+    began_s = time.perf_counter()
+    config = tune.RunConfig(storage_path=os.path.abspath("trials"), verbose=0)
+    results = tune.Tuner(trial, param_space={"x": tune.grid_search(list(trials))}, run_config=config).fit()
+    elapsed_s = time.perf_counter() - began_s
+    check("the scores", sorted(result.metrics["score"] for result in results), [x * ANSWER for x in trials])
+    return {"seconds": elapsed_s}
+
+
+LIBRARIES = {"pandas": use_pandas, "torch": use_torch}
+PROGRAMS: dict[str, Callable[[Bench], dict[str, float]]] = {
+    "restart": restart,
+    "retry": retry,
+    "actors": actors,
+    "actors-at-once": lambda bench: actors(bench, idle=False),
+    "first": first,
+    "tune": tune,
+}
+
+
+def measure(request: dict[str, Any], result: Path) -> None:
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
+    _ = importlib.import_module(request["api"]).init  # Importing the API is not measured.
+    began_s = time.perf_counter()
+    with started(request["api"], STORE_BYTES) as system:
+        bench = Bench(system.api, LIBRARIES[request["library"]], request["counts"], began_s)
+        result.write_text(json.dumps(PROGRAMS[request["row"]](bench)))
+
+
+if __name__ == "__main__":
+    sys.exit(keep(lambda: measure(json.loads(sys.argv[1]), Path(sys.argv[2]))))

@@ -1,0 +1,1 @@
+"""The selection `published`, which writes docs/benchmarks.md, its chart and the README's table."""
