@@ -12,18 +12,13 @@ SIDE_BY_SIDE := -n $(PROCESSES) --maxprocesses 4 --dist loadfile --no-loadscope-
 PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 SIM_PROGRAMS_ARGS ?= --seeds 0..499
-BENCH_ARGS ?= --against ray
-BENCHMARKS_ARGS ?=
+BENCH ?=
 COVERAGE_ARGS ?=
 MARKS ?= slow or heavy
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
 LIBRARIES_VENV ?= .venv-libraries
-LIBRARIES_BENCH_ARGS ?=
-MEMORY_BENCH_ARGS ?=
-SPOT_BENCH_ARGS ?=
-PRELOAD_BENCH_ARGS ?=
 
 PIP_INSTALL := -m pip --disable-pip-version-check install --quiet
 RUNTIME := $(VENV)/.installed-runtime
@@ -41,14 +36,14 @@ LOCK := .venv-lock
 FUZZ := .venv-fuzz
 DOCS := .venv-docs
 MERMAID := .ci/manual/node_modules
-MEMORY_BENCH := .venv-bench-memory
+COMPARISONS := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
 MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 
 .DEFAULT_GOAL := help
-.PHONY: help demo docs reference install-benchmarks benchmarks test test-heavy test-slow test-marked test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo docs reference test test-heavy test-slow test-marked test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries lint sim sim-coverage chaos fuzz bench python-for-comparisons python-for-libraries python-for-browser test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -62,7 +57,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot benchmarks: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries bench: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -109,26 +104,6 @@ install-libraries: $(LIBRARIES) ## only install what test-libraries needs, into 
 test-libraries: $(LIBRARIES) ## Modin, Daft, Ray Tune and other libraries that import ray, on ftray (PYTEST_ARGS selects)
 	$(LIBRARIES_VENV)/bin/python -m pytest tests/external/libraries $(PYTEST_ARGS)
 
-bench-libraries: $(LIBRARIES) ## time their workloads on ftray and on Ray (LIBRARIES_BENCH_ARGS='modin daft' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests $(LIBRARIES_VENV)/bin/python -m external.libraries.bench $(LIBRARIES_BENCH_ARGS)
-
-bench-preload: $(LIBRARIES) ## starts of workers that import pandas or torch, beside Ray (PRELOAD_BENCH_ARGS='restart actors' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(LIBRARIES_VENV)/bin/python -m external.libraries.bench_preload $(PRELOAD_BENCH_ARGS)
-
-bench-memory: $(MEMORY_BENCH)/.installed-bench-memory ## work larger than the store, beside Ray and Dask (MEMORY_BENCH_ARGS='sorts q3' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m memory_bench $(MEMORY_BENCH_ARGS)
-
-bench-spot: $(MEMORY_BENCH)/.installed-bench-memory ## workers that are killed in groups, beside Ray and Dask (SPOT_BENCH_ARGS='actors' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m spot_bench $(SPOT_BENCH_ARGS)
-
-bench-pages: $(EXTERNAL) ## the dashboard's pages with 1,000 nodes and 100,000 tasks (PAGE_BENCH_ARGS='overview tasks' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(VENV)/bin/python -m page_bench $(PAGE_BENCH_ARGS)
-
-install-benchmarks: $(MEMORY_BENCH)/.installed-bench-memory ## only install what benchmarks needs
-
-benchmarks: install-benchmarks ## measure and write docs/benchmarks.md and the README's table (BENCHMARKS_ARGS=--help)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m published_bench $(BENCHMARKS_ARGS)
-
 docs: $(DOCS)/.installed-docs $(MERMAID)/.package-lock.json ## the manual as a site with search, in build/manual/site
 	$(DOCS)/bin/python .ci/manual/build_site.py
 	@echo "To read it at http://127.0.0.1:8000, run: python3 -m http.server -b 127.0.0.1 -d build/manual/site"
@@ -157,9 +132,20 @@ chaos: $(DEV) ## break real clusters in all ways there are, and find planted def
 fuzz: $(FUZZ)/.installed-fuzz ## a search for input that our parsers can't take (FUZZ_ARGS='frames journal --seconds 600')
 	$(FUZZ)/bin/python -m fuzz $(FUZZ_ARGS)
 
-bench: $(RUNTIME) ## the microbenchmark, on Ray too (BENCH_ARGS= for ours alone)
+bench: $(RUNTIME) ## benchmarks; by default single operations, beside Ray (BENCH='memory/sorts spot' selects, BENCH=--list lists)
 	@$(VENV)/bin/python $(COMPILE)
-	$(VENV)/bin/ftray microbenchmark $(BENCH_ARGS)
+	@$(VENV)/bin/python -m ftray.perf --make '$(MAKE_COMMAND)' $(BENCH)
+
+# The runner of `make bench` makes these for the environments of the selected suites. Each prints the command that starts its
+# interpreter, without a network.
+python-for-comparisons: $(COMPARISONS)/.installed-bench-memory
+	@echo python: $(CURDIR)/.ci/loopback-only $(abspath $(COMPARISONS))/bin/python
+
+python-for-libraries: $(LIBRARIES)
+	@echo python: $(CURDIR)/.ci/loopback-only $(abspath $(LIBRARIES_VENV))/bin/python
+
+python-for-browser: $(EXTERNAL)
+	@echo python: $(CURDIR)/.ci/loopback-only $(abspath $(VENV))/bin/python
 
 test-all: ## all tests on each supported Python that is installed, then test-conda, -external, -providers and -libraries
 	@found=; failed=; \
@@ -191,7 +177,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -276,8 +262,8 @@ $(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt $(wildcar
 	@$(LIBRARIES_VENV)/bin/python $(COMPILE)
 	@touch $@
 
-$(MEMORY_BENCH)/.installed-bench-memory: VENV := $(MEMORY_BENCH)
-$(MEMORY_BENCH)/.installed-bench-memory: pyproject.toml .ci/lock/bench-memory.txt .ci/lock/build.txt
+$(COMPARISONS)/.installed-bench-memory: VENV := $(COMPARISONS)
+$(COMPARISONS)/.installed-bench-memory: pyproject.toml .ci/lock/bench-memory.txt .ci/lock/build.txt
 	$(call install_locked,bench-memory)
 	@touch $@
 

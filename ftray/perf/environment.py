@@ -1,7 +1,7 @@
-"""Installs Ray for comparisons, and describes the machine under test.
+"""Finds or installs the environments in which rows run, and says why a row cannot run here.
 
-Role: shell. Ray is installed once, into its own virtual environments in the user's cache. So it stays apart from
-ftray's dependencies, and only comparisons need it.
+Role: shell. The Makefile installs the suites' environments. `ftray microbenchmark` also works without a checkout, so
+its Ray is installed from here: once, into virtual environments of its own in the user's cache.
 
 Rule: Ray gets its fastest ordinary configuration, which is the plain package. The mere presence of the packages of
 `ray[default]` makes it start larger agents, also without a dashboard. So only benchmarks that need them have them.
@@ -11,43 +11,96 @@ from __future__ import annotations
 
 import os
 import platform
+import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
-from importlib import metadata
+from collections.abc import Callable, Iterable, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 
-from ftray import VERSION
+from ftray.chaos import machines
 from ftray.perf.isolation import private_home
-from ftray.perf.runner import SOURCE, BenchmarkError
+from ftray.perf.rows import DBOS_ENVIRONMENT, PLAIN_RAY, RAY_WITH_DASHBOARD, RUNTIME, Row, System
+from ftray.perf.runner import SOURCE, BenchmarkError, environment_of
 from ftray.session import scratch
-from ftray.session.machine import usable_cpus
 
 RAY_VERSION = "2.60.0"
 EXTRAS = ("aiohttp_cors", "opencensus")
 """Modules that `ray[default]` has and plain `ray` lacks."""
 PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"
 """Names an interpreter that has Ray; then nothing is installed."""
+DBOS_VARIABLE = "FTRAY_DBOS_PYTHON"
+"""Names an interpreter that has DBOS. Without it, DBOS is not measured."""
+
+Echo = Callable[[str], None]
 
 
-def interpreter_of(system: str, echo: Callable[[str], None], dashboard: bool = False) -> str:
-    """An interpreter that has the other system, and its dashboard if asked. `echo` gets a notice before slow steps.
+def why_not(row: Row) -> str:
+    """The reason why a row cannot run on this machine; empty if it can."""
+    if row.needs and not find_spec(row.needs):
+        return f"it needs {row.needs}, which is not installed"
+    return machines.why_not() if row.namespaces else ""
 
-    Raises ValueError for an unknown system, BenchmarkError if it is unavailable.
+
+def is_available(system: System) -> bool:
+    """False for a system that the user has to install, and has not."""
+    return system.environment != DBOS_ENVIRONMENT or bool(os.environ.get(DBOS_VARIABLE))
+
+
+def interpreters(rows: Iterable[Row], make: str | None, echo: Echo) -> dict[str, list[str]]:
+    """Installs the environments of the rows, and returns the command that starts the interpreter of each.
+
+    `make` is the command for the Makefile; without it, the suites run in this process's environment. `echo` gets a
+    notice before a slow step. Raises BenchmarkError.
     """
-    if system != "ray":
-        raise ValueError(f"cannot compare with {system!r}, only with ray")
-    named = os.environ.get(PYTHON_VARIABLE)
-    if named:
-        version_of(named, system)
-        return named
+    names = dict.fromkeys(environment_of(row, system) for row in rows for system in row.systems)
+    return {name: _interpreter(name, make, echo) for name in names}
+
+
+def _interpreter(name: str, make: str | None, echo: Echo) -> list[str]:
+    if name in (PLAIN_RAY, RAY_WITH_DASHBOARD):
+        return [ray_interpreter(echo, dashboard=name == RAY_WITH_DASHBOARD)]
+    if name == DBOS_ENVIRONMENT:
+        return [_absolute(os.environ[DBOS_VARIABLE])]
+    if name == RUNTIME or make is None:
+        return [sys.executable]
+    return _installed_by_make(name, make, echo)
+
+
+def _installed_by_make(name: str, make: str, echo: Echo) -> list[str]:
+    """Runs the Makefile's target for an environment, which installs it and prints its interpreter's command."""
+    command = [*shlex.split(make), "--silent", "--no-print-directory", f"python-for-{name}"]
+    python = ""
+    with subprocess.Popen(command, cwd=SOURCE, stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or ():
+            if line.startswith("python: "):
+                python = line.removeprefix("python: ")
+            else:
+                echo(line.rstrip())
+    if process.returncode != 0:
+        raise BenchmarkError(f"the environment {name!r} could not be installed: see the output above")
+    return python.split()
+
+
+def _absolute(python: str) -> str:
+    """Makes an interpreter's path valid in the working directory of a child."""
+    return os.path.abspath(python) if os.sep in python else python
+
+
+# --- Ray for the microbenchmarks ------------------------------------------------------------------------------------
+
+
+def ray_interpreter(echo: Echo, dashboard: bool = False) -> str:
+    """An interpreter that has Ray, and its dashboard if asked. Raises BenchmarkError."""
+    if named := os.environ.get(PYTHON_VARIABLE):
+        version_of(named, "ray")
+        return _absolute(named)
     package = f"ray[default]=={RAY_VERSION}" if dashboard else f"ray=={RAY_VERSION}"
     return _installed(cache_folder(dashboard), [package, "numpy"], echo)
 
 
 def cache_folder(dashboard: bool) -> Path:
-    """Where Ray's environment is, or will be. Raises BenchmarkError."""
+    """The folder of Ray's environment. Raises BenchmarkError."""
     try:
         cache = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
     except RuntimeError:
@@ -63,7 +116,7 @@ def _run(*command: str, env: Mapping[str, str] | None = None) -> subprocess.Comp
     return subprocess.run(command, capture_output=True, text=True, check=False, env=env)
 
 
-def _installed(folder: Path, packages: list[str], echo: Callable[[str], None]) -> str:
+def _installed(folder: Path, packages: list[str], echo: Echo) -> str:
     python = folder / "bin" / "python"
     complete = folder / "complete"
     if complete.exists() and python.exists() and complete.read_text(encoding="utf-8").split() == packages:
@@ -102,54 +155,9 @@ def version_of(python: str, system: str) -> str:
     return done.stdout.strip()
 
 
-def _setup_of(python: str) -> str:
-    """How the interpreter's Ray is configured. It may be the user's, so it is asked."""
+def ray_setup(python: str) -> str:
+    """Describes the configuration of an interpreter's Ray. The interpreter is asked, because it may be the user's."""
     code = f"import importlib.util; exit(all(map(importlib.util.find_spec, {EXTRAS})))"
     has_extras = subprocess.run([python, "-c", code], capture_output=True, check=False).returncode
     package = "`ray[default]`, which is slower than plain `ray`" if has_extras else "plain `ray`"
     return f"{package}; `include_dashboard=False`, `log_to_driver=False`, no usage statistics"
-
-
-# --- the machine ----------------------------------------------------------------------------------------------------
-
-
-def facts(other: dict[str, str]) -> dict[str, str]:
-    """Date, machine and versions, for the page and for JSON. `other`: system -> interpreter."""
-    return {
-        "date": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
-        "processor": f"{_processor()}, {usable_cpus()} cores usable",
-        "memory": f"{_memory_gib():.1f} GiB",
-        "kernel": f"{platform.system()} {platform.release()}",
-        "python": f"{platform.python_implementation()} {platform.python_version()}",
-        "ftray": f"{VERSION} {_commit()}".strip(),
-        **{system: version_of(python, system) for system, python in other.items()},
-        **{f"{system}_setup": _setup_of(python) for system, python in other.items()},
-        **{name: metadata.version(name) for name in ("msgspec", "trio", "cloudpickle")},
-    }
-
-
-def _processor() -> str:
-    try:
-        for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():
-            key, _, value = line.partition(":")
-            if key.strip() in ("model name", "Model"):
-                return value.strip()
-    except OSError:
-        pass
-    return platform.machine()
-
-
-def _memory_gib() -> float:
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-
-
-def _commit() -> str:
-    """The measured tree's `(commit 1a2b3c4)`, with "and changes" if it is dirty; empty outside git."""
-    try:
-        head = _run("git", "-C", str(SOURCE), "rev-parse", "--short", "HEAD")
-        changed = _run("git", "-C", str(SOURCE), "status", "--porcelain", "--", "ftray")
-    except OSError:
-        return ""
-    if head.returncode != 0 or not (SOURCE / ".git").exists():
-        return ""
-    return f"(commit {head.stdout.strip()}{' and changes' if changed.stdout.strip() else ''})"

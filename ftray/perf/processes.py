@@ -14,17 +14,27 @@ import ctypes
 import os
 import select
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+CPUS = 2
+"""The number of CPUs that a whole program gets, on every system."""
+FTRAY_RUN = [sys.executable, "-m", "ftray.cli", "run"]
+"""The command that runs a script under the alias `ray`."""
 _PR_SET_CHILD_SUBREAPER = 36
 POLL_MS = 50
 """The poll period for the child: not every system has a descriptor that signals its exit."""
 GRACE_S = 3.0
 """How long leftover processes may take to exit after the benchmark."""
 _NS_PER_TICK = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+
+
+def pin_to_cpus() -> None:
+    """Restricts this process, and all that it starts, to `CPUS` processors."""
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
 
 
 def keep(work: Callable[[], None]) -> int:
@@ -101,7 +111,7 @@ def cpu_ns(pid: int) -> int:
 
 
 def cpu_percent(pids: Iterable[int], wait: Callable[[], object]) -> float:
-    """What the processes use together while `wait` runs, in percent of a core."""
+    """The CPU that the processes use together while `wait` runs, in percent of a core."""
     before = {pid: cpu_ns(pid) for pid in pids}
     began_s = time.monotonic()
     wait()

@@ -1,116 +1,176 @@
-"""Runs measurements in child processes, one at a time, and parses their output.
+"""Measures a row on each of its systems, in child processes.
 
-Role: shell. Only one benchmark on one system runs at a time. A failure or hang affects only that benchmark, and memory
-is measured in a fresh process.
+Role: shell. One child runs at a time, so a failure or a hang affects only its row and system. Each child has a private
+folder as its home, its working directory and its session root. The systems take turns, so that a drift of the
+machine's speed favours none.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
-from ftray.perf import sampling
-from ftray.perf.child import PREFIX
-from ftray.perf.figures import Figures, figures
 from ftray.perf.isolation import private_home
-from ftray.perf.micro import measures
-from ftray.perf.micro.definitions import Benchmark
-from ftray.perf.micro.growth import Cost, Growth
-from ftray.perf.micro.pools import PEERS
-from ftray.perf.micro.results import OURS, CpuUsage, Profile
+from ftray.perf.protocol import Answers, Request, read_answers
+from ftray.perf.results import Result
+from ftray.perf.rows import OTHER, OURS, USER_PACKAGE, Row, System
 from ftray.session import scratch
 
-OTHERS_BUDGET_S = 60.0
-"""Another system's time budget per benchmark; the samples taken by then count."""
-OTHERS_ROUNDS = 3
-"""The most measurements of another system: enough for a median and its noise, and Ray takes seconds to start."""
-START_AND_STOP_S = 20.0
 SOURCE = Path(__file__).resolve().parents[2]
-TOP = 10
-"""The number of functions in a profile."""
-
+"""The folder that has the package `ftray`."""
+START_AND_STOP_S = 20.0
+"""How long a child may outlast its system's budget."""
+LOG_TAIL_CHARS = 4_000
 ADDRESSES = ("FTRAY_ADDRESS", "RAY_ADDRESS")
-"""With these, `init` would join a cluster instead of starting a node."""
+"""With these variables, `init` would join a cluster instead of starting a node."""
 
 
 class BenchmarkError(FtrayError):
-    """The benchmark could not be run. Its output says why."""
+    """A benchmark could not be run, gave a wrong result, or took too long."""
 
 
-def measure(benchmark: Benchmark, system: str, python: str, rounds: int) -> Figures:
-    """Measures in child processes. Raises BenchmarkError."""
-    budget_s = benchmark.timeout_s if system == OURS else min(benchmark.timeout_s, OTHERS_BUDGET_S)
-    asked = rounds if system == OURS or system in PEERS else min(rounds, OTHERS_ROUNDS)
-    counts = [1] * asked if benchmark.fresh else [asked]
-    return figures([each for count in counts for each in child(system, python, benchmark.name, count, budget_s)[0]])
+class Turn(NamedTuple):
+    """One child, which takes `samples` samples, beginning with the one numbered `repeat`."""
+
+    system: System
+    repeat: int
+    samples: int
 
 
-def measure_growth(growth: Growth, system: str, python: str, size: int) -> Cost:
-    """Measures one size. Raises BenchmarkError."""
-    budget_s = growth.timeout_s if system == OURS else OTHERS_BUDGET_S
-    ((count, each_us, each_bytes),) = child(system, python, growth.name, size, budget_s)[0]
-    return Cost(count, each_us, each_bytes)
+def turns(row: Row) -> Iterator[Turn]:
+    """The children of a row, in the order in which they run.
+
+    If each sample has its own child, the order of the systems is reversed in every other repeat. Otherwise each system
+    has one child, and ftray has a second one after the others, for half of its samples.
+    """
+    repeats = {system.label: min(row.repeats, system.repeats_max or row.repeats) for system in row.systems}
+    if row.fresh:
+        for repeat in range(row.repeats):
+            systems = reversed(row.systems) if repeat % 2 else iter(row.systems)
+            yield from (Turn(system, repeat, 1) for system in systems if repeat < repeats[system.label])
+        return
+    first, *others = row.systems
+    later = repeats[first.label] // 2 if others and first.label == OURS else 0
+    earlier = repeats[first.label] - later
+    yield Turn(first, 0, earlier)
+    yield from (Turn(system, 0, repeats[system.label]) for system in others)
+    if later:
+        yield Turn(first, earlier, later)
 
 
-def profiled(benchmark: Benchmark) -> Profile:
-    """Runs the benchmark once more on ftray, with the profiler. Raises BenchmarkError."""
-    with scratch.folder() as folder:
-        more = {sampling.VARIABLE: folder}
-        _, rest = child(OURS, sys.executable, benchmark.name, benchmark.rounds, benchmark.timeout_s, more)
-        sampled = sampling.collected(Path(folder), TOP)
-    elapsed_s = rest.get("elapsed_s") or 1.0
-    used = [CpuUsage(pid, name, used_s / elapsed_s) for pid, name, used_s in rest.get("cpu", [])]
-    busy = sorted((each for each in used if each.share >= 0.01), key=lambda each: -each.share)
-    return Profile(tuple(busy), tuple(sampled))
+def environment_of(row: Row, system: System) -> str:
+    """The name of the environment in which a system runs a row."""
+    return system.environment or row.suite.environment
 
 
-def child(
-    system: str, python: str, name: str, count: int, budget_s: float, more: Mapping[str, str] | None = None
-) -> tuple[list[Any], dict[str, Any]]:
-    """Runs a child; returns its samples, and CPU time by process. Raises BenchmarkError without a sample."""
-    paths = [str(SOURCE), *filter(None, [os.environ.get("PYTHONPATH")])]
-    with scratch.folder() as folder:
-        environ = {
-            **{key: value for key, value in os.environ.items() if key not in ADDRESSES},
-            **(private_home(folder) if system != OURS else {}),
-            **(more or {}),
-            "PYTHONPATH": os.pathsep.join(paths),
-            measures.TEMP_VARIABLE: folder,
-            "TMPDIR": folder,
+@dataclass(frozen=True, slots=True)
+class Runner:
+    """The conditions that all rows of a run share."""
+
+    interpreters: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """For each environment, the command that starts its interpreter. The default is this process's interpreter."""
+    scale: float = 1.0
+    other_source: Path | None = None
+    """Like `SOURCE`, for the system `OTHER`."""
+    on_step: Callable[[str], None] = lambda text: None
+    """Called with the row and the system before each child starts."""
+
+    def measure(self, row: Row) -> Result:
+        """Measures a row on all its systems. A system that fails gets no further turn, and the result has its error."""
+        result = Result(row)
+        if row.prepare:
+            self.on_step(f"{row.name}: preparing")
+            try:
+                self._run_child(row, Turn(row.systems[0], 0, 0), row.prepare)
+            except BenchmarkError as error:
+                result.errors = {system.label: f"the preparation failed: {error}" for system in row.systems}
+        for turn in turns(row):
+            label = turn.system.label
+            if label in result.errors:
+                continue
+            self.on_step(f"{row.name}: {label}")
+            try:
+                answers = self._run_child(row, turn, row.suite.driver or turn.system.program or row.program)
+            except BenchmarkError as error:
+                result.errors[label] = str(error)
+            else:
+                result.add(label, answers.samples, answers.notes, answers.unfinished)
+        return result
+
+    def _run_child(self, row: Row, turn: Turn, driver: str) -> Answers:
+        """Runs one child to its end. The samples that it took before a timeout count. Raises BenchmarkError."""
+        system = turn.system
+        budget_s = min(row.timeout_s, system.budget_s or row.timeout_s)
+        limit_s = min(row.timeout_s, budget_s + START_AND_STOP_S)
+        package = f"{row.suite.root}.{row.suite.name}"
+        python = self.interpreters.get(environment_of(row, system), [sys.executable])
+        with scratch.folder() as folder:
+            output = Path(folder, "answers")
+            output.touch()
+            request = Request(
+                driver=f"{package}.{driver}",
+                program=f"{package}.{system.program or row.program}",
+                system=system.runs_on or system.name,
+                arguments={**row.arguments, **system.arguments},
+                settings={**row.suite.settings, **row.settings},
+                scale=self.scale,
+                repeat=turn.repeat,
+                count=turn.samples,
+                budget_s=budget_s,
+                output=str(output),
+            )
+            command = [*python, "-m", "ftray.perf.child", request.encode()]
+            exit_code, log = _supervise(command, folder, self._variables(system, folder), limit_s)
+            answers = read_answers(output)
+        if exit_code:
+            raise BenchmarkError(f"it failed with exit code {exit_code}\n{log}")
+        if exit_code is None and not answers.samples and not answers.unfinished:
+            raise BenchmarkError(f"it did not finish within {limit_s:g} s\n{log}".strip())
+        return answers
+
+    def _variables(self, system: System, folder: str) -> dict[str, str]:
+        """Prepares a child's folder, and returns its environment variables."""
+        source = self.other_source if self.other_source and system.name == OTHER else SOURCE
+        programs = Path(folder, "programs")
+        programs.mkdir()
+        (programs / USER_PACKAGE).symlink_to(source / "ftray" / "perf")
+        inherited_paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+        return {
+            # Generated data and Playwright's browsers are in the user's cache.
+            "XDG_CACHE_HOME": os.path.expanduser("~/.cache"),
+            **{name: value for name, value in os.environ.items() if name not in ADDRESSES},
+            **private_home(folder),
+            **dict.fromkeys(("TMPDIR", "RAY_TMPDIR", "FTRAY_SESSION_ROOT"), folder),
+            "PYTHONPATH": os.pathsep.join([str(source), str(programs), *inherited_paths]),
+            **system.variables,
         }
-        limit_s = budget_s if system == OURS else budget_s + START_AND_STOP_S
-        stdin, lifeline = os.pipe()
-        process = subprocess.Popen(
-            [python, "-m", "ftray.perf.child", system, name, str(count), str(budget_s)],
-            stdin=stdin,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            env=environ,
+
+
+def _supervise(command: list[str], folder: str, variables: dict[str, str], limit_s: float) -> tuple[int | None, str]:
+    """Runs a child. Returns its exit code, which is None after a timeout, and the end of its output."""
+    log = Path(folder, "output.log")
+    with log.open("wb") as output:
+        # Leaving this block closes the child's stdin, which ends it and its descendants. So does this process's death.
+        with subprocess.Popen(
+            command,
+            cwd=folder,
+            env=variables,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
             start_new_session=True,
-        )
-        os.close(stdin)
-        stopped = False
-        try:
-            out, err = process.communicate(timeout=limit_s)
-        except subprocess.TimeoutExpired:
-            stopped = True
-        finally:
-            # Closing its stdin ends the child and its descendants. That also happens if this process dies.
-            os.close(lifeline)
-            if process.returncode is None:
-                out, err = process.communicate()
-    lines = [json.loads(line.removeprefix(PREFIX)) for line in out.splitlines() if line.startswith(PREFIX)]
-    samples = [line for line in lines if not isinstance(line, dict)]
-    rest = next((line for line in lines if isinstance(line, dict)), {})
-    if process.returncode != 0 and not stopped:
-        raise BenchmarkError(f"it failed with exit code {process.returncode}\n{err.strip()[-2_000:]}")
-    if not samples:
-        raise BenchmarkError(f"it did not finish within {limit_s:g} s")
-    return samples, rest
+        ) as process:
+            try:
+                exit_code: int | None = process.wait(limit_s)
+            except subprocess.TimeoutExpired:
+                exit_code = None
+            except KeyboardInterrupt:
+                process.communicate()  # `with` would not wait for the child after an interrupt.
+                raise
+    return exit_code, log.read_text(encoding="utf-8", errors="replace").strip()[-LOG_TAIL_CHARS:]

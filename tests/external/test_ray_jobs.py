@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ftray.cluster_utils import Cluster
-from ftray.perf.environment import interpreter_of
+from ftray.perf.environment import ray_interpreter
 from ftray.perf.isolation import private_home
 
 pytestmark = pytest.mark.timeout(600)
@@ -82,7 +82,7 @@ def ray(tmp_path: Path) -> Run:
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-    python = interpreter_of("ray", print, dashboard=True)
+    python = ray_interpreter(print, dashboard=True)
 
     def run(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
         environ = {"PATH": os.environ["PATH"], "LANG": "C.UTF-8", **private_home(str(tmp_path)), **variables}

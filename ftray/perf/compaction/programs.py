@@ -1,18 +1,14 @@
-"""Measures how compaction delays a head: `python -m ftray.perf.compaction.programs [megabytes] [--actors]`.
+"""Measures how compaction delays a head, in a child of the runner.
 
 Role: shell. One replica on real files takes a small write per loop iteration while its journal is compacted. A blocking
 compaction (`compact`) and a restart follow.
-
-Prints: the duration, the longest gap between iterations, write latency before and during, the extra memory, and the
-pause of the blocking compaction.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import os
-import tempfile
+import statistics
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,12 +18,14 @@ from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, KvRecord, Record
+from ftray.perf.protocol import Recorder, Request
+from ftray.perf.rows import VALUE
 
 CLUSTER = b"C" * 16
 VALUE_BYTES = 1_000
 ACTOR_BYTES = 330
 PAUSE_S = 0.001
-"""Between loop iterations, as in the server."""
+"""The pause between loop iterations, as in the server."""
 WRITES_BEFORE = 500
 
 
@@ -49,9 +47,9 @@ def record(number: int, actors: bool) -> Record:
     return KvRecord(Namespace("n"), b"%d" % number, os.urandom(VALUE_BYTES))
 
 
-def filled(megabytes: int, actors: bool) -> GcsState:
+def filled(megabytes: float, actors: bool) -> GcsState:
     state = GcsState(CLUSTER)
-    for number in range(megabytes * 1_000_000 // (ACTOR_BYTES if actors else VALUE_BYTES)):
+    for number in range(round(megabytes * 1e6) // (ACTOR_BYTES if actors else VALUE_BYTES)):
         state.store.load(record(number, actors))
     return state
 
@@ -66,19 +64,18 @@ def writes(replica: SingleReplica) -> Iterator[float]:
 
 
 def memory_mb(what: str) -> float:
-    """VmRSS, or VmHWM: the peak since the last reset."""
+    """This process's `VmRSS`, or its `VmHWM`, which is the peak since the last reset."""
     lines = Path("/proc/self/status").read_text(encoding="ascii").splitlines()
     return int(next(line for line in lines if line.startswith(what)).split()[1]) / 1000.0
 
 
-def shown(latencies_ms: list[float]) -> str:
-    ordered = sorted(latencies_ms)
-    return f"median {ordered[len(ordered) // 2]:.2f} ms, p99 {ordered[len(ordered) * 99 // 100]:.2f} ms"
+def latency_figures(period: str, latencies_ms: list[float]) -> dict[str, float]:
+    p99_ms = sorted(latencies_ms)[len(latencies_ms) * 99 // 100]
+    return {f"write_{period}_ms": statistics.median(latencies_ms), f"write_{period}_p99_ms": p99_ms}
 
 
-def measure(state: GcsState, directory: str) -> None:
-    replica = SingleReplica(directory, CLUSTER, compact_bytes=1 << 50)
-    replica.state = state
+def compact_in_steps(replica: SingleReplica) -> dict[str, float]:
+    """The longest loop iteration, the duration, the extra memory, and the latency of writes before and meanwhile."""
     writer = writes(replica)
     before = [next(writer) for _ in range(WRITES_BEFORE)]
     Path("/proc/self/clear_refs").write_text("5", encoding="ascii")
@@ -93,26 +90,26 @@ def measure(state: GcsState, directory: str) -> None:
         now_s = time.perf_counter()
         gaps_ms.append(1000.0 * (now_s - last_s))
         last_s = now_s
-    print(f"took {last_s - began_s:.2f} s in {len(gaps_ms)} loop iterations; the longest was {max(gaps_ms):.1f} ms")
-    print(f"memory: {memory_mb('VmHWM') - memory:.0f} MB more at most")
-    print(f"writes before: {shown(before)}; meanwhile: {shown(meanwhile)}")
+    return {
+        VALUE: max(gaps_ms),
+        "duration_s": last_s - began_s,
+        "iterations": len(gaps_ms),
+        "extra_memory_mb": memory_mb("VmHWM") - memory,
+        **latency_figures("before", before),
+        **latency_figures("meanwhile", meanwhile),
+    }
+
+
+def measure(request: Request, recorder: Recorder) -> None:
+    directory = os.path.abspath("gcs")
+    os.mkdir(directory)
+    replica = SingleReplica(directory, CLUSTER, compact_bytes=1 << 50)
+    replica.state = filled(request.settings["state_mb"] * request.scale, request.arguments["actors"])
+    figures = compact_in_steps(replica)
     began_s = time.perf_counter()
     replica.compact()
-    print(f"blocking compaction: {1000.0 * (time.perf_counter() - began_s):.0f} ms")
+    figures["blocking_compaction_ms"] = 1000.0 * (time.perf_counter() - began_s)
     replica.close()
     began_s = time.perf_counter()
     SingleReplica(directory, CLUSTER).close()
-    print(f"restart: {time.perf_counter() - began_s:.2f} s")
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("megabytes", nargs="?", type=int, default=200)
-    parser.add_argument("--actors", action="store_true", help="actors in place of values of 1 KB")
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=".") as directory:
-        measure(filled(options.megabytes, options.actors), directory)
-
-
-if __name__ == "__main__":
-    main()
+    recorder.sample({**figures, "restart_s": time.perf_counter() - began_s})

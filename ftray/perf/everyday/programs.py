@@ -1,60 +1,19 @@
 """Programs in the style of the tutorials of `multiprocessing` and joblib, on those tools and on ftray.
 
-`python -m ftray.perf.everyday.programs REQUEST RESULT` times one. Libraries are imported inside the programs, so that a
-worker which loads this module imports only those that its program needs.
+Each program takes a `Run`, times its work with it, and checks its result. Libraries are imported inside the programs,
+so that a worker which loads this module imports only those that its program needs.
 """
 
 from __future__ import annotations
 
 import importlib
-import json
-import multiprocessing
-import os
-import sys
-import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from ftray.perf.memory.run import check
-from ftray.perf.memory.systems import CPUS
-
 import ftray
+from ftray.perf.checks import check
+from ftray.perf.everyday.run import FORK, Run
 
-FORK = multiprocessing.get_context("fork")
-"""The standard library's fastest way to start workers."""
 INHERITED_TABLE: dict[int, str] = {}
-
-
-@dataclass
-class Run:
-    on_ftray: bool
-    scale: float
-    seconds: float = 0.0
-
-    def scaled(self, count: int) -> int:
-        return max(2, round(count * self.scale))
-
-    @contextmanager
-    def timed(self) -> Iterator[None]:
-        started = time.perf_counter()
-        yield
-        self.seconds = time.perf_counter() - started
-
-    def map_in_pool(self, method: str, function: Callable[[Any], Any], items: Iterable[Any]) -> None:
-        pools = importlib.import_module("ftray.util.multiprocessing") if self.on_ftray else FORK
-        with self.timed(), pools.Pool(CPUS) as pool:
-            found = list(getattr(pool, method)(function, items))
-        check("the results", found, [function(item) for item in items])
-
-    def joblib_backend(self) -> AbstractContextManager[Any]:
-        import joblib
-
-        if self.on_ftray:
-            importlib.import_module("ftray.util.joblib").register_ftray()
-        return joblib.parallel_config(backend="ftray" if self.on_ftray else "loky", n_jobs=CPUS)
 
 
 def square(number: int) -> int:
@@ -77,7 +36,7 @@ def imap_records(run: Run) -> None:
     run.map_in_pool("imap", make_records, range(run.scaled(150)))
 
 
-def totals_by_group(frame: Any) -> dict[int, int]:
+def totals_by_group(frame: Any) -> Any:
     return frame.groupby("group").amount.sum().to_dict()
 
 
@@ -131,7 +90,7 @@ def produce(queue: Any, count: int) -> None:
 
 def queue_items(run: Run) -> None:
     count = run.scaled(10_000)
-    queues = importlib.import_module("ftray.util.queue") if run.on_ftray else FORK
+    queues: Any = importlib.import_module("ftray.util.queue") if run.on_ftray else FORK
     with run.timed():
         queue = queues.Queue(100)
         if run.on_ftray:
@@ -158,20 +117,3 @@ def shared_table(run: Run) -> None:
         task = ftray.remote(look_up)
         found = ftray.get([task.remote(key, table) for key in keys])
     check("the entries", found, [look_up(key) for key in keys])
-
-
-def measure(request: dict[str, Any], result: Path) -> None:
-    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
-    run = Run(request["on_ftray"], request["scale"])
-    if run.on_ftray:
-        ftray.init(num_cpus=CPUS)
-    globals()[request["program"]](run)
-    result.write_text(json.dumps({"seconds": run.seconds}))
-
-
-if __name__ == "__main__":
-    from ftray.perf.everyday import programs as everyday  # Its functions are then pickled by reference.
-
-    from ftray.perf.processes import keep
-
-    sys.exit(keep(lambda: everyday.measure(json.loads(sys.argv[1]), Path(sys.argv[2]))))

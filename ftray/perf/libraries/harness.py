@@ -1,13 +1,12 @@
-"""Runs the programs of workloads/ on a cluster, and kills a node in the middle of their work. workloads/probe.py
-describes the files through which they talk."""
+"""Runs the scripts of `workloads/` on a cluster, for the benchmarks and for the tests that kill a node under them.
+
+Role: shell. `workloads/probe.py` describes the files through which a script and this module communicate.
+"""
 
 from __future__ import annotations
 
 import os
 import subprocess
-import sys
-import sysconfig
-import venv
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -17,24 +16,11 @@ from typing import Any
 import psutil
 
 from ftray.cluster_utils import Cluster
-from ftray.perf.libraries.telemetry import private_home
+from ftray.perf.isolation import private_home
+from ftray.perf.libraries.rows import WORKLOADS
+from ftray.perf.processes import FTRAY_RUN
 
 PROGRAMS = Path(__file__).parent / "workloads"
-WORKLOADS = {
-    "modin": ["modin_workload.py"],
-    "daft": ["daft_workload.py"],
-    "prefect": ["prefect_workload.py"],
-    "hamilton": ["hamilton_workload.py"],
-    "hydra": ["hydra_workload.py"],
-    "xgboost": ["xgboost_workload.py"],
-    "xgboost-elastic": ["xgboost_workload.py", "elastic"],
-    "flower": ["flower_workload.py"],
-    "flower-legacy": ["flower_workload.py", "legacy"],
-    "pymoo": ["pymoo_workload.py"],
-    "evotorch": ["evotorch_workload.py"],
-    "torch": ["torch_workload.py"],
-}
-FTRAY_RUN = [sys.executable, "-m", "ftray.cli", "run"]
 NODES = 3
 NODE = {"num_cpus": 1, "object_store_memory": 400 << 20}
 """With one CPU on each node, parallel work has to use several."""
@@ -85,27 +71,6 @@ def three_nodes(cluster_class: Any = Cluster) -> Iterator[Any]:
         yield cluster
     finally:
         cluster.shutdown()
-
-
-def python_without_ray(folder: Path) -> str:
-    """Makes an environment with all packages of this one but Ray. Returns its interpreter."""
-    venv.create(folder, symlinks=True)
-    packages = Path(sysconfig.get_path("purelib"))
-    for entry in packages.iterdir():
-        if entry.name != "ray" and not entry.name.startswith("ray-"):
-            (folder / packages.relative_to(sys.prefix) / entry.name).symlink_to(entry)
-    return str(folder / "bin" / "python")
-
-
-def run_to_end(words: Sequence[str], folder: Path, environment: Mapping[str, str]) -> str:
-    """Runs a program under the alias, and returns its output. It must succeed."""
-    done = subprocess.run(
-        [*FTRAY_RUN, *words],
-        env={**os.environ, **private_home(folder / "home"), **environment}, cwd=folder, stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout[-10_000:]
-    return done.stdout
 
 
 def environment_of(cluster: Any) -> dict[str, str]:

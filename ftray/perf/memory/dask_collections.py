@@ -12,7 +12,8 @@ import numpy as np
 import pandas as pd
 from dask.datasets import timeseries
 
-from ftray.perf.memory.run import Run, check
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
 
 BLOCK_ITEMS = 25_000_000 // 8
 PARTITIONS = 40

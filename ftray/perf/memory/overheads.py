@@ -1,4 +1,4 @@
-"""What ordering and spilling must not slow down: empty tasks, a chain, a million waiting tasks, and a large `put`."""
+"""Programs that ordering and spilling must not slow down: empty tasks, a chain, waiting tasks, and a large `put`."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ import time
 from pathlib import Path
 from typing import Any
 
-from ftray.perf.memory.run import Run, check
-from ftray.perf.memory.systems import CPUS, POLL_S
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
+from ftray.perf.processes import CPUS
+from ftray.perf.rows import VALUE
+from ftray.perf.systems import POLL_S
 
 BATCH = 1_000
 WARM_BATCHES = 5
 CHAIN_BYTES = 1_000_000
 PUT_BYTES = 100_000_000
 WARM_PUTS = 5
-"""More than the store holds, so that all of its pages have been used."""
+"""These puts exceed the store's size, so that all of its pages have been used."""
 SETTLE_S = 0.05
-"""For the store to free the last value."""
+"""The time for the store to free the last value."""
 
 
 def nothing(*_: object) -> int:
@@ -78,7 +81,7 @@ def waiting(run: Run, dependent: bool) -> None:
         gates = [gate.remote(str(opened)) for _ in range(CPUS)]
         arguments = gates[:1] if dependent else []
         refs = [task.remote(*arguments) for _ in range(count)]
-        run.figures["submit_seconds"] = time.perf_counter() - started
+        run.figures["submit_s"] = time.perf_counter() - started
         opened.touch()
         done = sum(api.get(refs))
     check("tasks", done, count)
@@ -98,5 +101,5 @@ def put(run: Run) -> None:
             started = time.perf_counter()
             ref = api.put(block)
             times.append(time.perf_counter() - started)
-    run.figures["seconds"] = statistics.median(times[WARM_PUTS:])
+    run.figures[VALUE] = statistics.median(times[WARM_PUTS:])
     check("the value is unchanged", np.array_equal(api.get(ref), block), True)

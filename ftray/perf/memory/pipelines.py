@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from ftray.perf.memory.run import Run, check
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
 
 BLOCK_ITEMS = 25_000_000 // 8
 SMALL_ITEMS = 5_000_000 // 8
@@ -63,7 +64,7 @@ class Consumer:
 def windowed(api: Any, chain: Callable[[int], Any], count: int) -> list[Any]:
     """Submits the chains, each when fewer than `WINDOW` are unfinished. Returns their last references."""
     refs = []
-    unfinished = []
+    unfinished: list[Any] = []
     for number in range(count):
         if len(unfinished) == WINDOW:
             _, unfinished = api.wait(unfinished)

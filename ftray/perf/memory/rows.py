@@ -1,121 +1,162 @@
-"""The rows of `make bench-memory`: each one's program, the systems that it runs on, and its targets."""
+"""The rows of the suite `memory`: each one's program, the systems that it runs on, and its targets.
+
+Role: pure data. Each measurement has two cores, leaves out start-up and imports, and checks its result. The driver's
+memory is its peak private memory; with Dask's cluster that includes the scheduler.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
-SYSTEMS = {
-    "ftray": "the ftray that this program imports",
-    "window": "ftray, with a window of three chains written by hand",
-    "tenth": "ftray, with a tenth of the data",
-    "other": "the ftray of another checkout",
-    "ray": "Ray",
-    "dask": "Dask's own cluster",
-}
+from ftray.perf.rows import COMPARISONS, DASK, FTRAY, OTHER, OURS, RAY, Row, Suite, System, Target, within
+
+SUITE = Suite(
+    "memory",
+    "work that is larger than the object store, beside Ray and Dask",
+    "run:measure",
+    COMPARISONS,
+    # `tables` is the absolute path of the folder that keeps the TPC-H tables. By default it is in the user's cache.
+    settings={"store_mb": 400, "tables": ""},
+    mean_targets={DASK.label: 1.5},
+)
 QUERIES = (1, 3, 4, 5, 6, 10, 12, 14)
 SORT_BYTES = 2_000_000_000
+WINDOW = System("window", OURS, arguments={"window": True})
+"""ftray, with a window of three chains that the program keeps itself."""
+NODES = replace(FTRAY, runs_on="nodes")
+"""ftray as a cluster with a node for each CPU."""
+
+_row = partial(Row, SUITE)
+_on_dask = partial(_row, systems=(FTRAY, DASK), targets=[Target(1, DASK.label)])
+_TASK_TIME = within(1.03, OTHER)
+_task_overhead = partial(_row, group="tasks", targets=[_TASK_TIME])
+_waiting_tasks = partial(_task_overhead, targets=[_TASK_TIME, within(1.03, OTHER, "driver_bytes")])
 
 
-@dataclass(frozen=True)
-class Target:
-    """A bound on one of ftray's figures, or on its ratio to the same figure of the system `against`."""
-
-    text: str
-    figure: str
-    at_most: float
-    against: str | None = None
-
-
-@dataclass(frozen=True)
-class Row:
-    name: str
-    group: str
-    program: str
-    """`module:function` in this package. It is called with a `Run` and `arguments`."""
-    rivals: Mapping[str, Mapping[str, Any]]
-    """The systems beside ftray, each with the arguments that differ for it."""
-    targets: Sequence[Target] = ()
-    arguments: Mapping[str, Any] = field(default_factory=dict)
-    default: bool = True
-    session: Mapping[str, Any] = field(default_factory=dict)
-    """Arguments of `init` that replace the usual ones."""
-    on_nodes: bool = False
-    """It runs on a cluster with a node for each CPU."""
+def _pipeline(function: str, title: str, **session: Any) -> Row:
+    """A pipeline that needs no disk. `session` has arguments of `init`."""
+    return _row(
+        function.replace("_", "-"),
+        title,
+        f"pipelines:{function}",
+        systems=(FTRAY, WINDOW, RAY),
+        targets=[Target(0, figure="spilled_bytes"), within(1.2, WINDOW.label)],
+        settings={"session": session},
+        group="pipelines",
+    )
 
 
-_PIPELINE = (Target("nothing spilled", "spilled_bytes", 0), Target("time ≤ 1.2× window", "seconds", 1.2, "window"))
-_SORT = (
-    Target("≥ 4× as fast as Ray", "seconds", 1 / 4, "ray"),
-    Target("spilled ≤ 1.2× the data", "spilled_share", 1.2),
-    Target("driver ≤ 200 MB", "driver_bytes", 200e6),
-)
-_GROWTH = (Target("time ≤ 13× tenth", "seconds", 13, "tenth"),)
-_DASK = (Target("no slower than Dask", "seconds", 1, "dask"),)
-_TASKS = (Target("time ≤ 1.03× other", "seconds", 1.03, "other"),)
-_WAITING = (*_TASKS, Target("driver ≤ 1.03× other", "driver_bytes", 1.03, "other"))
-_PUT = (Target("no slower than Ray", "seconds", 1, "ray"),)
-_UNSTALLED = (Target("time ≤ 1.1× other", "seconds", 1.1, "other"),)
-_REBUILT = (Target("back within two tasks + 0.3 s", "seconds", 0.5),)
-_SHARED = (Target("each job ≥ 45 %", "larger_share", 0.55),)
-DASK_MEAN_MIN = 1.5
-"""The target for the geometric mean of Dask's times over ftray's."""
+def _scheduling(function: str, title: str, *targets: Target, system: System = FTRAY, **session: Any) -> Row:
+    """A program that the scheduler must not stall. By default it should be about as fast as on the other commit."""
+    return _row(
+        function.replace("_", "-"),
+        title,
+        f"scheduling:{function}",
+        systems=[system],
+        targets=targets or [within(1.1, OTHER)],
+        settings={"session": session},
+        group="scheduling",
+    )
 
 
 def _sort(side: int) -> Row:
-    return Row(f"sort-{side}", "sorts", "sort:sort", {"ray": {}}, _SORT, {"side": side, "size_bytes": SORT_BYTES})
+    return _row(
+        f"sort-{side}",
+        f"2 GB in {side} by {side} pieces",
+        "sort:sort",
+        systems=(FTRAY, RAY),
+        targets=[Target(4, RAY.label), Target(1.2, figure="spilled_share"), Target(200e6, figure="driver_bytes")],
+        arguments={"side": side, "size_bytes": SORT_BYTES},
+        group="sorts",
+    )
 
 
 def _large_sort(side: int, large_side: int) -> Row:
-    large = {"side": large_side, "size_bytes": 10 * SORT_BYTES}
-    return Row(f"sort-{side}-x10", "x10", "sort:sort", {"tenth": _sort(side).arguments}, _GROWTH, large, default=False)
+    tenth = System("tenth", OURS, arguments=_sort(side).arguments)
+    return _row(
+        f"sort-{side}-x10",
+        f"20 GB in {large_side} by {large_side} pieces",
+        "sort:sort",
+        systems=(FTRAY, tenth),
+        targets=[within(13, tenth.label)],
+        arguments={"side": large_side, "size_bytes": 10 * SORT_BYTES},
+        group="x10",
+        default=False,
+    )
 
 
-def _pipeline(name: str, **session: Any) -> Row:
-    rivals = {"window": {"window": True}, "ray": {}}
-    return Row(name.replace("_", "-"), "pipelines", f"pipelines:{name}", rivals, _PIPELINE, session=session)
+def _collection(function: str, title: str) -> Row:
+    return _on_dask(function, title, f"dask_collections:{function}", group="collections")
 
 
-def _unstalled(name: str, **session: Any) -> Row:
-    return Row(name.replace("_", "-"), "scheduling", f"scheduling:{name}", {"other": {}}, _UNSTALLED, session=session)
+def _query(number: int) -> Row:
+    return _on_dask(
+        f"q{number}",
+        f"query {number}",
+        "tpch:query",
+        arguments={"number": number},
+        group="tpch",
+        prepare="tpch_tables:prepare",
+    )
+
+
+def _query_with_node_killed(number: int) -> Row:
+    return replace(
+        _query(number),
+        name=f"kill-q{number}",
+        title=f"query {number}, with a node killed",
+        program="tpch:query_with_node_killed",
+        systems=[NODES],
+        targets=[],
+        group="kill",
+    )
 
 
 ROWS = (
-    *map(_pipeline, ("stages", "pairs", "actor")),
-    *(_pipeline(name, object_store_memory=100_000_000) for name in ("generator", "actor_source", "wait_loop")),
-    _unstalled("large_input", num_cpus=4, _system_config={"memory_limit_bytes": 1_000_000_000}),
-    _unstalled("long_reader", num_cpus=4, object_store_memory=100_000_000),
-    _unstalled("actors_in_turn", num_cpus=4, object_store_memory=25_000_000),
-    _unstalled("beside_chains"),
-    _unstalled("beside_blocked"),
-    Row("lost-result", "scheduling", "scheduling:lost_result", {}, _REBUILT, on_nodes=True),
-    Row("two-jobs", "scheduling", "scheduling:two_jobs", {}, _SHARED, session={"num_cpus": 8}),
+    _pipeline("stages", "three stages over 4 GB"),
+    _pipeline("pairs", "two lists, combined in pairs"),
+    _pipeline("actor", "loads for a slow actor"),
+    _pipeline("generator", "a generator's blocks for slow tasks", object_store_memory=100_000_000),
+    _pipeline("actor_source", "an actor's blocks for slow tasks", object_store_memory=100_000_000),
+    _pipeline("wait_loop", "loads for a slow driver", object_store_memory=100_000_000),
+    _scheduling(
+        "large_input",
+        "small calls beside one with a large heap",
+        num_cpus=4,
+        _system_config={"memory_limit_bytes": 1_000_000_000},
+    ),
+    _scheduling("long_reader", "calls while an actor pins the store", num_cpus=4, object_store_memory=100_000_000),
+    _scheduling("actors_in_turn", "six actors that get blocks in turn", num_cpus=4, object_store_memory=25_000_000),
+    _scheduling("beside_chains", "plain tasks beside four chains"),
+    _scheduling("beside_blocked", "a task behind 24 blocked ones"),
+    # The limit is the time of two tasks, and 0.3 s.
+    _scheduling("lost_result", "a lost result behind 10,000 tasks", Target(0.5), system=NODES),
+    _scheduling("two_jobs", "the shares of two busy jobs", Target(0.55, figure="larger_share"), num_cpus=8),
     _sort(40),
     _sort(300),
-    _large_sort(40, 400),  # blocks of the same size: 40 blocks would each be larger than the store
+    _large_sort(40, 400),  # The blocks keep their size, because each of 40 would be larger than the store.
     _large_sort(300, 300),
-    *(
-        Row(name, "collections", f"dask_collections:{name}", {"dask": {}}, _DASK)
-        for name in ("halves", "rechunk", "shuffle", "join", "groupby", "series_shuffle", "series_join")
+    _collection("halves", "halves of a 3.2 GB array, compared"),
+    _collection("rechunk", "rechunk of a 1.2 GB array"),
+    _collection("groupby", "groupby, 40 partitions"),
+    _collection("shuffle", "shuffle, 40 partitions"),
+    _collection("series_shuffle", "shuffle of time series, 200 partitions"),
+    _collection("join", "join, 40 partitions"),
+    _collection("series_join", "join of time series, 200 partitions"),
+    *map(_query, QUERIES),
+    *map(_query_with_node_killed, QUERIES),
+    _task_overhead("in-flight", "200,000 empty tasks", "overheads:in_flight"),
+    _task_overhead("chain", "a chain of 2,000 tasks over 1 MB", "overheads:chain"),
+    _waiting_tasks(
+        "million-queued", "a million tasks that wait for a CPU", "overheads:waiting", arguments={"dependent": False}
     ),
-    *(Row(f"q{n}", "tpch", "tpch:query", {"dask": {}}, _DASK, {"number": n}) for n in QUERIES),
-    *(Row(f"kill-q{n}", "kill", "tpch:query_with_node_killed", {}, (), {"number": n}, on_nodes=True) for n in QUERIES),
-    Row("in-flight", "tasks", "overheads:in_flight", {"other": {}}, _TASKS),
-    Row("chain", "tasks", "overheads:chain", {"other": {}}, _TASKS),
-    Row("million-queued", "tasks", "overheads:waiting", {"other": {}}, _WAITING, {"dependent": False}),
-    Row("million-dependent", "tasks", "overheads:waiting", {"other": {}}, _WAITING, {"dependent": True}),
-    Row("put", "store", "overheads:put", {"ray": {}}, _PUT),
+    _waiting_tasks(
+        "million-dependent",
+        "a million tasks that wait for an argument",
+        "overheads:waiting",
+        arguments={"dependent": True},
+    ),
+    _row("put", "put of 100 MB", "overheads:put", systems=(FTRAY, RAY), targets=[Target(1, RAY.label)], group="store"),
 )
-
-
-def select(patterns: Sequence[str]) -> list[Row]:
-    """The rows whose name or group matches a pattern; without any, the default rows. Raises ValueError."""
-    chosen: dict[str, Row] = {}
-    for pattern in patterns:
-        found = {row.name: row for row in ROWS if fnmatchcase(row.name, pattern) or row.group == pattern}
-        if not found:
-            raise ValueError(f"no row or group is named {pattern}: --help lists them")
-        chosen |= found
-    return list(chosen.values()) or [row for row in ROWS if row.default]

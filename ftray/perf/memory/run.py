@@ -1,4 +1,7 @@
-"""What a benchmark's program is given: its system, its scale, and the means to measure and to check."""
+"""Runs a program of this suite in a child of the runner, and gives it the means to measure itself.
+
+Role: shell.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +14,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ftray.perf.memory.systems import System
+from ftray.perf.memory.tpch_tables import folder_of
+from ftray.perf.processes import pin_to_cpus
+from ftray.perf.protocol import Recorder, Request, load
+from ftray.perf.rows import VALUE
+from ftray.perf.systems import RunningSystem, started
 
 SAMPLE_S = 0.02
-
-
-class WrongResultError(Exception):
-    """A benchmark's program computed something else than it must."""
-
-
-def check(what: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise WrongResultError(f"{what}: {found!r:.300}, but {expected!r:.300} is right")
 
 
 def private_bytes() -> int:
@@ -33,7 +31,9 @@ def private_bytes() -> int:
 
 @dataclass
 class Run:
-    system: System
+    """What a program is given: its system, its scale, and the figures that it fills in."""
+
+    system: RunningSystem
     scale: float = 1.0
     tables: str = ""
     """The folder of the TPC-H tables."""
@@ -43,7 +43,7 @@ class Run:
         return max(2, round(count * self.scale))
 
     def scaled_side(self, count: int) -> int:
-        """For each of two numbers whose product is to be scaled."""
+        """Scales one of two numbers whose product is to be scaled."""
         return max(2, round(count * math.sqrt(self.scale)))
 
     @contextmanager
@@ -61,12 +61,23 @@ class Run:
         sampler = threading.Thread(target=sample, name="memory sampler")
         sampler.start()
         try:
-            started = time.perf_counter()
+            began = time.perf_counter()
             yield
-            self.figures["seconds"] = time.perf_counter() - started
+            self.figures[VALUE] = time.perf_counter() - began
         finally:
             done.set()
             sampler.join()
         self.figures["driver_bytes"] = max(*sizes, private_bytes())
-        if spilled_before is not None:
-            self.figures["spilled_bytes"] = self.system.spilled_bytes() - spilled_before
+        spilled_after = self.system.spilled_bytes()
+        if spilled_before is not None and spilled_after is not None:
+            self.figures["spilled_bytes"] = spilled_after - spilled_before
+
+
+def measure(request: Request, recorder: Recorder) -> None:
+    pin_to_cpus()
+    program = load(request.program)
+    store_bytes = round(request.settings["store_mb"] * 1e6)
+    with started(request.system, store_bytes, **request.settings.get("session", {})) as system:
+        run = Run(system, request.scale, str(folder_of(request)))
+        program(run, **request.arguments)
+        recorder.sample(run.figures)

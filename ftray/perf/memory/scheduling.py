@@ -13,7 +13,9 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import ftray
-from ftray.perf.memory.run import Run, check
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
+from ftray.perf.rows import VALUE
 
 MB = 1_000_000
 BACKLOG_TASK_S = 0.1
@@ -103,7 +105,7 @@ def beside_chains(run: Run) -> None:
     plain = ftray.remote(pause)
     count = run.scaled(10)
     with run.measured(__name__):
-        ends = [bytes(200_000)] * 4
+        ends: list[Any] = [bytes(200_000)] * 4
         for _ in range(3 * count):
             ends = [step.remote(end, 0.1) for end in ends]
         for _ in range(count):
@@ -141,16 +143,18 @@ def lost_result(run: Run) -> None:
         with suppress(ftray.exceptions.GetTimeoutError):
             check("size", len(ftray.get(block, timeout=REBUILD_LIMIT_S)), MB)
         seconds = time.perf_counter() - killed
-    run.figures["seconds"] = seconds
+    run.figures[VALUE] = seconds
 
 
 def two_jobs(run: Run) -> None:
     """The shares of two busy jobs over 5 s. One submits from its driver, the other from eight parent tasks."""
     address = ftray.get_runtime_context().gcs_address
     command = [sys.executable, "-c", f"from {__name__} import busy_job; busy_job()", address]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with run.measured(__name__), ExitStack() as stack:
-        jobs = [stack.enter_context(subprocess.Popen([*command, str(count)], **pipes)) for count in (0, PARENTS)]
+        jobs: list[Any] = [
+            stack.enter_context(subprocess.Popen([*command, str(count)], **pipes)) for count in (0, PARENTS)
+        ]
         for job in jobs:
             check("a job's first line", job.stdout.readline(), "connected\n")
         begin = time.monotonic() + SETTLE_S

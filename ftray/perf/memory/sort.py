@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ftray.perf.memory.run import Run, check
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
 
 KEYS = 1 << 64
 

@@ -9,10 +9,13 @@ from pathlib import Path
 import dask.dataframe as dd
 import pandas as pd
 
-from ftray.perf.memory.dask_collections import measured, warm_up
-from ftray.perf.memory.run import Run, check
-from ftray.perf.memory.tpch_queries import QUERIES
+from ftray.perf.checks import check
+from ftray.perf.memory.run import Run
 from ftray.perf.memory.tpch_tables import TABLES
+from ftray.perf.rows import VALUE
+
+from .dask_collections import measured, warm_up
+from .tpch_queries import QUERIES
 
 READERS = ("pyarrow.dataset", "pyarrow.parquet", "dask.dataframe.io.parquet.arrow")
 KILL_AT = 0.6
@@ -58,7 +61,7 @@ def query_with_node_killed(run: Run, number: int) -> None:
         with run.measured():
             _compute(run, number)
         while True:
-            timer = threading.Timer(KILL_AT * run.figures["seconds"], kill)
+            timer = threading.Timer(KILL_AT * run.figures[VALUE], kill)
             with run.measured():
                 timer.start()
                 try:

@@ -6,30 +6,42 @@ would measure little else.
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+from ftray.perf.protocol import Recorder, Request
+
 TABLES = ("customer", "lineitem", "nation", "orders", "part", "region", "supplier")
 PARTS = 8
 
 
-def prepare(cache: Path, scale: float) -> Path:
+def folder_of(request: Request) -> Path:
     """The folder with a subfolder for each table. It exists only when it is complete."""
-    folder = cache / f"scale-{scale:g}"
+    cache = request.settings["tables"] or Path(os.environ["XDG_CACHE_HOME"], "ftray", "tpch")
+    return Path(cache, f"scale-{request.scale:g}")
+
+
+def prepare(request: Request, recorder: Recorder) -> None:
+    folder = folder_of(request)
+    cache = folder.parent
     if not folder.exists():
-        print(f"making the TPC-H tables in {folder}", file=sys.stderr)
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache) as scratch:
             made = Path(scratch, "tables")
-            options = [f"--scale-factor={scale:g}", f"--tables={','.join(TABLES)}", f"--parts={PARTS}", "--quiet"]
+            options = [
+                f"--scale-factor={request.scale:g}",
+                f"--tables={','.join(TABLES)}",
+                f"--parts={PARTS}",
+                "--quiet",
+            ]
             generator = Path(sys.executable).with_name("tpchgen-cli")
             subprocess.run([generator, "parquet", *options, f"--output-dir={made}"], check=True)
             for path in list(made.glob("*/*.parquet")):
                 _rewrite(path)
             made.rename(folder)
-    return folder
 
 
 def _rewrite(path: Path) -> None:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.perf.micro.measures import Samples, init_arguments
 
@@ -29,8 +30,6 @@ def first_result(system: Any) -> Samples:
 
 
 def _from_zero(system: Any) -> Iterator[tuple[float, float]]:
-    from ftray.autoscaler.spec import ClusterSpec, NodeType  # Not above: Ray's interpreter lacks our dependencies.
-
     worker = NodeType(name="worker", resources={"CPU": 1}, max_nodes=1, object_store_bytes=64 << 20)
     spec = ClusterSpec(name="benchmark", node_types=(worker,), idle_timeout_s=IDLE_TIMEOUT_S)
     with Cluster(heads=3, autoscaling_config=spec) as cluster:

@@ -15,9 +15,6 @@ from typing import Any
 
 from ftray.perf.micro.measures import IN_FLIGHT, Samples, rates, resident_bytes
 
-DBOS = "DBOS"
-DBOS_VARIABLE = "FTRAY_DBOS_PYTHON"
-"""Names an interpreter that has DBOS. Without it, DBOS is not measured."""
 STEPS = 100
 """The steps of one DBOS workflow."""
 RESUMED = 100_000

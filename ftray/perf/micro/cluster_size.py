@@ -15,10 +15,13 @@ from functools import partial
 from typing import Any
 
 from ftray.cluster_utils import Cluster
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import RegisterNode
 from ftray.perf.micro import remote
 from ftray.perf.micro.gcs import Clients, started_heads
 from ftray.perf.micro.measures import IDLE_AFTER_S, IDLE_S, Samples
 from ftray.perf.processes import cpu_ns, cpu_percent, descendants
+from ftray.raylet.cluster.membership import Membership
 
 SMALL = 6
 LARGE = 60
@@ -73,10 +76,6 @@ def _are_registered(members: Sequence[Any]) -> bool:
 
 
 def _new_member(clients: Clients) -> Any:
-    from ftray.gcs.client import GcsClient
-    from ftray.gcs.state.commands import RegisterNode
-    from ftray.raylet.cluster.membership import Membership
-
     node_id = os.urandom(16)
     resources = {"CPU": 8.0, "memory": 32e9}
     endpoint = f"unix:{clients.cluster.session_root}/{node_id.hex()}"  # Raylets connect only to TCP endpoints.

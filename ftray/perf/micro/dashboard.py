@@ -11,6 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
+import psutil
+
+from ftray.cluster_utils import Cluster
+from ftray.job_submission import JobSubmissionClient
 from ftray.perf.micro.measures import IDLE_AFTER_S, IDLE_S, Samples
 from ftray.perf.processes import cpu_percent
 
@@ -22,11 +26,6 @@ POLL_S = 0.02
 @contextmanager
 def _dashboard() -> Iterator[tuple[Any, Any]]:
     """A dashboard's process, and a job client of it."""
-    import psutil  # not above: Ray's interpreter imports this module and lacks our dependencies
-
-    from ftray.cluster_utils import Cluster
-    from ftray.job_submission import JobSubmissionClient
-
     with Cluster(heads=1, head_num_cpus=2, include_dashboard=True, fsync=False) as cluster:
         client = JobSubmissionClient(cluster.dashboard_urls[0], headers={"Authorization": f"Bearer {cluster.token}"})
         _run_job(client)

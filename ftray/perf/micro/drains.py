@@ -12,6 +12,7 @@ from typing import Any
 from ftray.cluster_utils import Cluster
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import Samples, init_arguments
+from ftray.wire.tool_client import ToolClient
 
 OBJECT_BYTES = 10_000_000
 OBJECTS = 100
@@ -23,10 +24,6 @@ HERE = "drained"
 
 def drain(system: Any) -> Samples:
     """Milliseconds until a node has moved its 1 GB of primary copies, while tasks run."""
-    from ftray.wire.tool_client import (
-        ToolClient,  # not above: Ray's interpreter imports this module and lacks our dependencies
-    )
-
     with Cluster(heads=1, nodes=2, num_cpus=1, object_store_bytes=STORE_BYTES, fsync=False) as cluster:
         cluster.connect(**init_arguments(system.__name__, {}))
         make = system.remote(num_cpus=0, resources={HERE: 1}, max_retries=0)(remote.make_block)

@@ -15,16 +15,19 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray.cluster_utils import Cluster
+from ftray.config import Config
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import Namespace
+from ftray.gcs.state.tables import Table, kv_key
 from ftray.perf.micro.measures import SETTLE_S, SLICE_S, WARM_UP_S, Samples
 from ftray.perf.processes import cpu_percent
 from ftray.session import signals
-
-if TYPE_CHECKING:
-    from ftray.gcs.client import GcsClient
+from ftray.wire.handshake import cluster_id_of
+from ftray.wire.reactor import Reactor
 
 HEADS = 3
 WRITES = 200
@@ -42,18 +45,12 @@ class Clients:
     """Clients of the cluster in this process."""
 
     def __init__(self, cluster: Cluster) -> None:
-        from ftray.config import Config
-        from ftray.wire.handshake import cluster_id_of
-        from ftray.wire.reactor import Reactor
-
         token = bytes.fromhex(cluster.token)
         self.cluster = cluster
         self.reactor = Reactor(Config(), token, cluster_id_of(token), name="benchmark", tls_dir=cluster.tls_dir)
         self.written = 0
 
     def client(self) -> GcsClient:
-        from ftray.gcs.client import GcsClient
-
         return GcsClient(self.reactor, self.cluster.endpoints, os.urandom(16))
 
     def until(self, condition: Callable[[], Any], limit_s: float = LIMIT_S) -> None:
@@ -78,8 +75,6 @@ class Clients:
         return head.pid
 
     def begin_write(self, client: GcsClient, done: Callable[[Any], None]) -> None:
-        from ftray.gcs.state.commands import KvPut
-
         self.written += 1
         client.command(KvPut(Namespace("benchmark"), b"%d" % (self.written % 1000), b"v" * 100), done)
 
@@ -142,8 +137,6 @@ def writes_in_flight(system: Any) -> Samples:
 
 def reads_in_flight(system: Any) -> Samples:
     """Fresh reads per second."""
-    from ftray.gcs.state.tables import Table, kv_key
-
     with started_heads() as clients:
         client = clients.client()
         clients.write(client)

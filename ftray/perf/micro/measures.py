@@ -17,6 +17,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import tempfile
@@ -29,7 +30,6 @@ from typing import Any
 
 from ftray.perf.micro import remote
 from ftray.perf.processes import cpu_percent, descendants
-from ftray.session import signals
 
 SLICE_S = 0.4
 """The length of one measurement of a rate."""
@@ -61,10 +61,6 @@ IDLE_AFTER_S = 2.0
 IDLE_S = 3.0
 
 Samples = Generator[float, None, None]
-Measure = Callable[[Any], Samples]
-
-TEMP_VARIABLE = "FTRAY_PERF_TEMP"
-"""Names a folder for another system's files."""
 
 
 def init_arguments(system_name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -72,7 +68,7 @@ def init_arguments(system_name: str, arguments: Mapping[str, Any]) -> dict[str, 
     made = {"log_to_driver": False, **arguments}
     if system_name == "ray":
         made |= {"include_dashboard": False, "logging_level": "ERROR"}
-        if folder := os.environ.get(TEMP_VARIABLE):
+        if folder := os.environ.get("RAY_TMPDIR"):
             made["_temp_dir"] = folder
     return made
 
@@ -456,7 +452,7 @@ def retry(system: Any) -> Samples:
             pid = pid_in(path)
             time.sleep(SETTLE_S)
             started = time.perf_counter()
-            signals.kill(pid)
+            os.kill(pid, signal.SIGKILL)
             system.get(ref)
             elapsed_ms = (time.perf_counter() - started) * 1e3
             if number:
@@ -480,7 +476,7 @@ def restart(system: Any) -> Samples:
     for number in range(sys.maxsize):
         time.sleep(SETTLE_S)
         started = time.perf_counter()
-        signals.kill(pid)
+        os.kill(pid, signal.SIGKILL)
         successor = system.get(actor.pid.remote())
         elapsed_ms = (time.perf_counter() - started) * 1e3
         assert successor != pid

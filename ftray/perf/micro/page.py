@@ -1,4 +1,4 @@
-"""Renders a benchmark run as a Markdown page with a plot.
+"""Renders the Markdown page of `ftray microbenchmark --write`, with its plot.
 
 Role: `page` and `growth_plot` are pure; `write` and `update` write the files. The page is generated from the run, so
 it cannot omit a missed target. Only the last section, `OTHER_MEASUREMENTS`, is edited directly; both writers keep it.
@@ -13,12 +13,11 @@ from pathlib import Path
 
 from ftray.perf.figures import Figures, shown
 from ftray.perf.micro import measures as m
-from ftray.perf.micro.checkpoints import DBOS
-from ftray.perf.micro.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
-from ftray.perf.micro.growth import MAY_GROW
 from ftray.perf.micro.plot import Series, log_log
-from ftray.perf.micro.results import OURS, GrowthRow, Row
-from ftray.perf.runner import OTHERS_BUDGET_S, OTHERS_ROUNDS
+from ftray.perf.micro.released import costs, errors, is_growth, limit_text, ratio_and_target, shortfalls, verdict
+from ftray.perf.micro.rows import DBOS, MAY_GROW, OTHERS_BUDGET_S, RAY, RAY_REPEATS_MAX
+from ftray.perf.results import Result
+from ftray.perf.rows import OURS
 
 NAMES = {"ray": "Ray", "ray_setup": "Ray's setup"}
 VERDICTS = {"ok": "reached", "short": "**short**", "": ""}
@@ -26,23 +25,21 @@ SEPARATE_RUN = "## Separate run of "
 OTHER_MEASUREMENTS = "## Other measurements\n"
 
 
-def write(
-    path: Path, about: Mapping[str, str], rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None
-) -> None:
+def write(path: Path, about: Mapping[str, str], results: Sequence[Result], against: str | None) -> None:
     """Writes the page, and the plot as `<name>-growth.svg` beside it. Raises OSError."""
     plot = path.with_name(f"{path.stem}-growth.svg")
-    drawn = growth_plot(growth)
+    drawn = growth_plot([result for result in results if is_growth(result)])
     _, kept = _read(path) if path.is_file() else ("", "")
-    path.write_text(page(about, rows, growth, against, plot.name if drawn else None) + kept, encoding="utf-8")
+    path.write_text(page(about, results, against, plot.name if drawn else None) + kept, encoding="utf-8")
     if drawn:
         plot.write_text(drawn, encoding="utf-8")
 
 
-def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: str | None) -> None:
+def update(path: Path, about: Mapping[str, str], results: Sequence[Result], against: str | None) -> None:
     """Replaces some benchmarks in an existing page. They move to a section with their own date, machine and commit, so
     that no figure stands under the facts of another run. Raises OSError."""
     text, kept = _read(path)
-    for benchmark in (row.benchmark for row in rows):
+    for benchmark in (result.row for result in results):
         title = re.escape(benchmark.title)
         unit = re.escape(benchmark.unit)
         table_row = rf"\| {title}( \({unit}\))? \|.*\n"
@@ -54,9 +51,9 @@ def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: s
         for section in re.split(r"(?m)^(?=## )", text)
         if not section.startswith(SEPARATE_RUN) or "---: | --- |\n|" in section  # it still has a row of figures
     ]
-    command = _command([row.benchmark.name for row in rows], against)
+    command = _command([result.row.name for result in results], against)
     head = [SEPARATE_RUN + about["date"], f"Measured by `{command} --update`.", "", *_facts(about)]
-    parts = [_main_table(rows, against), _peers(rows), _short(rows, [], against), _errors(rows, [])]
+    parts = [_main_table(results, against), _baselines(results), _missed_targets(results, against), _errors(results)]
     subsections = [re.sub(r"(?m)^#", "##", "\n".join(part)) for part in parts if part]
     path.write_text("\n\n".join([*sections, "\n".join(head), *subsections]) + "\n" + kept, encoding="utf-8")
 
@@ -67,17 +64,15 @@ def _read(path: Path) -> tuple[str, str]:
     return generated, heading + rest
 
 
-def page(
-    about: Mapping[str, str], rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None, plot: str | None
-) -> str:
+def page(about: Mapping[str, str], results: Sequence[Result], against: str | None, plot: str | None) -> str:
     parts = [
         _head(about, against),
-        _main_table(rows, against),
-        _peers(rows),
-        _short(rows, growth, against),
-        _growth(growth, plot),
-        _how(against),
-        _errors(rows, growth),
+        _main_table(results, against),
+        _baselines(results),
+        _missed_targets(results, against),
+        _growth([result for result in results if is_growth(result)], plot),
+        _method(against),
+        _errors(results),
     ]
     return "\n\n".join("\n".join(part) for part in parts if part) + "\n"
 
@@ -125,7 +120,7 @@ def _head(about: Mapping[str, str], against: str | None) -> list[str]:
     return ["# Benchmarks", _prose(intro), "", *_facts(about)]
 
 
-def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
+def _main_table(results: Sequence[Result], against: str | None) -> list[str]:
     """The results of ftray and the other system; a limit is in the row's own unit."""
     text = "Each figure is the median, with the minimum and maximum in brackets."
     if against:
@@ -135,31 +130,35 @@ def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
         head = ["", "unit", "ftray", "limit", ""]
     lines = ["## Results", _prose(text), "", _cells(*head)]
     lines.append(_cells("---", "---", *["---:"] * (len(head) - 3), "---"))
-    for row in rows:
-        benchmark = row.benchmark
-        cells = [benchmark.title, benchmark.unit, _spread(row.figures.get(OURS))]
+    for result in results:
+        row = result.row
+        if is_growth(result):
+            continue
+        cells = [row.title, row.unit, _spread(result.figures(OURS))]
         if against:
-            cells += [_spread(row.figures.get(against)), *row.ratio_and_target(against)]
-        verdicts = {row.limit_verdict(), *(row.target_verdict(system) for system in benchmark.targets)}
-        cells.append(row.limit_text())
+            cells += [_spread(result.figures(against)), *ratio_and_target(result, against)]
+        verdicts = {verdict(result, target.against) for target in row.targets}
+        cells.append(limit_text(row))
         cells.append(VERDICTS[next((each for each in ("short", "ok") if each in verdicts), "")])
         lines.append(_cells(*cells))
     return lines
 
 
-def _peers(rows: Sequence[Row]) -> list[str]:
+def _baselines(results: Sequence[Result]) -> list[str]:
     """The systems that are always measured: pools, and the limit of the hardware."""
     lines = []
-    for row in rows:
-        for system in (EXECUTOR, POOL, MEMCPY, SOCKET, COPIES, DBOS):
-            if verdict := VERDICTS[row.target_verdict(system)]:
-                title = f"{row.benchmark.title} ({row.benchmark.unit})"
-                theirs = _spread(row.figures.get(system))
-                lines.append(_cells(title, system, theirs, *row.ratio_and_target(system), verdict))
+    for result in results:
+        row = result.row
+        for system in (each.label for each in row.systems if each.name not in (OURS, RAY.name)):
+            if reached := VERDICTS[verdict(result, system)]:
+                theirs = _spread(result.figures(system))
+                lines.append(
+                    _cells(f"{row.title} ({row.unit})", system, theirs, *ratio_and_target(result, system), reached)
+                )
     if not lines:
         return []
     text = "The pools have two processes, like ftray's session. `memcpy` is a plain copy into warm shared memory."
-    if any(DBOS in row.figures for row in rows):
+    if any(DBOS.label in result.samples for result in results):
         text += " DBOS, a library for durable workflows, runs steps one after another on SQLite."
     return [
         "## Against the standard library and the hardware",
@@ -174,11 +173,9 @@ def _peers(rows: Sequence[Row]) -> list[str]:
 # --- missed targets -------------------------------------------------------------------------------------------------
 
 
-def _short(rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None) -> list[str]:
+def _missed_targets(results: Sequence[Result], against: str | None) -> list[str]:
     lines = ["## Missed targets"]
-    short = [(row.benchmark.title, row.shortfalls()) for row in rows]
-    short += [(row.growth.title, row.shortfalls()) for row in growth]
-    short = [each for each in short if each[1]]
+    short = [(result.row.title, found) for result in results if (found := shortfalls(result))]
     if not short:
         return [*lines, "None in this run." + ("" if against else " Ratios to Ray were not tested in it.")]
     for title, found in short:
@@ -189,7 +186,7 @@ def _short(rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None
 # --- sections -------------------------------------------------------------------------------------------------------
 
 
-def _growth(growth: Sequence[GrowthRow], plot: str | None) -> list[str]:
+def _growth(growth: Sequence[Result], plot: str | None) -> list[str]:
     if not growth:
         return []
     text = (
@@ -203,34 +200,38 @@ def _growth(growth: Sequence[GrowthRow], plot: str | None) -> list[str]:
         lines += [f"![Time per item by item count; both axes are logarithmic]({plot})", ""]
     lines.append(_cells("", "", "items", "time per item", "memory per item", ""))
     lines.append(_cells("---", "---", "---:", "---:", "---:", "---"))
-    for row in growth:
-        for system, cells, verdict in row.cells("µs"):
-            lines.append(_cells(row.growth.title, _name(system), *cells, VERDICTS[verdict]))
+    for result in growth:
+        for system, found in costs(result).items():
+            for cost in found:
+                cells = [f"{cost.items:,}", f"{shown(cost.each_us)} µs", f"{shown(cost.each_bytes)} bytes"]
+                is_our_largest = system == OURS and cost is found[-1]
+                reached = VERDICTS["short" if shortfalls(result) else "ok"] if is_our_largest else ""
+                lines.append(_cells(result.row.title, _name(system), *cells, reached))
     return lines
 
 
-def growth_plot(growth: Sequence[GrowthRow]) -> str:
+def growth_plot(growth: Sequence[Result]) -> str:
     """The plot as SVG; empty if nothing was measured."""
     series = [
         Series(
-            f"{_name(system)}: {row.growth.name.removeprefix('growth-')}",
-            [(cost.count, cost.each_us) for cost in costs],
+            f"{_name(system)}: {result.row.name.removeprefix('growth-')}",
+            [(cost.items, cost.each_us) for cost in found],
             number,
             dashed=system != OURS,
         )
-        for number, row in enumerate(growth)
-        for system, costs in row.costs.items()
+        for number, result in enumerate(growth)
+        for system, found in costs(result).items()
     ]
     if not series:
         return ""
     return log_log("Time per item by item count", "items alive at once", "µs each", series)
 
 
-def _how(against: str | None) -> list[str]:
+def _method(against: str | None) -> list[str]:
     other = ""
     if against:
         other = (
-            f" {_name(against)} runs the same code with a different import. It is measured at most {OTHERS_ROUNDS} "
+            f" {_name(against)} runs the same code with a different import. It is measured at most {RAY_REPEATS_MAX} "
             f"times and stopped after {OTHERS_BUDGET_S:g} s. Half of ftray's measurements come before it and half "
             "after. Only the rows of a job's submission and of a listing need Ray's dashboard, so these run "
             "`ray[default]` with it."
@@ -250,23 +251,22 @@ def _how(against: str | None) -> list[str]:
         "the TCP and power loss benchmarks give each node a network namespace; no network card is involved.",
         "Head benchmarks run three head processes that fsync each acknowledged batch, with the clients in a fourth "
         "process. A killed head restarts and catches up before the next kill.",
-        "[measures.py](../ftray/perf/measures.py) has the measurements, and "
-        "[definitions.py](../ftray/perf/definitions.py) the targets.",
+        "[measures.py](../ftray/perf/micro/measures.py) has the measurements, and "
+        "[rows.py](../ftray/perf/micro/rows.py) the targets.",
     ]
     return ["## Method", "\n\n".join(map(_prose, paragraphs))]
 
 
 def _first_and_last(text: str) -> list[str]:
-    """What went wrong, and the last line of a traceback if there is one."""
+    """The first line of an error, and the last line of its traceback."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return [lines[0], lines[-1]] if lines else []
 
 
-def _errors(rows: Sequence[Row], growth: Sequence[GrowthRow]) -> list[str]:
-    errors = [(row.benchmark.name, row.errors) for row in rows] + [(row.growth.name, row.errors) for row in growth]
+def _errors(results: Sequence[Result]) -> list[str]:
     lines = [
-        _prose(f"- {name}, {_name(system)}: {': '.join(dict.fromkeys(_first_and_last(text)))}")
-        for name, each in errors
-        for system, text in each.items()
+        _prose(f"- {result.row.name}, {_name(system)}: {': '.join(dict.fromkeys(_first_and_last(text)))}")
+        for result in results
+        for system, text in errors(result).items()
     ]
     return ["## Not measured", *lines] if lines else []

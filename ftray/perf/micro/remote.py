@@ -16,7 +16,7 @@ import pickle
 import time
 from typing import Any
 
-from ftray.perf import sampling
+from ftray.perf.micro import sampling
 
 sampling.start_if_asked()
 

@@ -1,6 +1,6 @@
-"""A process that stands for many nodes: each has a port, and repeats the answers of one real node under its own ids.
+"""A process that simulates many nodes: each has a port, and repeats the answers of one real node under its own ids.
 
-It reads a JSON object from stdin, prints the nodes' ids and endpoints, and serves until it is killed.
+The process reads a JSON object from stdin, prints the nodes' ids and endpoints, and serves until it is killed.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ import base64
 import functools
 import json
 import sys
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.config import Config
@@ -17,8 +19,8 @@ from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S
 from ftray.wire.reactor import Reactor
 
 
-def with_full_window(payload, window_s, stride):
-    """The real node is young, so its last sample is repeated."""
+def with_full_window(payload: bytes, window_s: float, stride: int) -> bytes:
+    """Fills a whole window of metrics with the last sample, because the real node is younger than the window."""
     *_, (time_s, *rest) = PACKED.iter_unpack(base64.b64decode(json.loads(payload)["packed"]))
     step_s = stride * SAMPLE_INTERVAL_S
     samples = [PACKED.pack(time_s - n * step_s, *rest) for n in range(int(window_s / step_s), -1, -1)]
@@ -26,16 +28,18 @@ def with_full_window(payload, window_s, stride):
 
 
 class StandIn:
-    def __init__(self, number, ids, ask):
+    """The handler of one simulated node's connections."""
+
+    def __init__(self, number: int, ids: Sequence[str], ask: Callable[[str, str], tuple[str, bytes]]) -> None:
         self._number = number
         self._ids = ids
         self._ask = ask
-        self._answers = {}
+        self._answers: dict[tuple[str, str], tuple[str, bytes]] = {}
 
-    def own(self, real_id):
+    def own(self, real_id: str) -> str:
         return f"{self._number:04x}{real_id[4:]}"
 
-    def on_message(self, link, message, payload):
+    def on_message(self, link: Any, message: Any, payload: Any) -> None:
         if isinstance(message, ToolQuery):
             key = message.what, json.dumps(message.arguments)
             if key not in self._answers:
@@ -46,18 +50,21 @@ class StandIn:
             error, answer = self._answers[key]
             link.send(ToolReply(message.request, error), answer)
 
-    def on_closed(self, link, reason):
+    def on_closed(self, link: Any, reason: Any) -> None:
         pass
 
+    def accept(self, link: Any) -> StandIn:
+        return self
 
-def main():
+
+def main() -> None:
     spec = json.loads(sys.stdin.readline())
     token = bytes.fromhex(spec["token"])
     connection = ClusterConnection(ClusterAddress(tuple(spec["heads"]), token))
     reactor = Reactor(Config(), token, connection.cluster_id())
 
     @functools.cache
-    def ask(what, text):
+    def ask(what: str, text: str) -> tuple[str, bytes]:
         arguments = json.loads(text)
         (reply,) = connection.query([(spec["endpoint"], what, arguments)], 30)
         return reply.error, with_full_window(reply.payload, **arguments) if what == "utilization" else reply.payload
@@ -65,7 +72,7 @@ def main():
     nodes = {}
     for number in range(spec["count"]):
         node = StandIn(number, spec["ids"], ask)
-        nodes[node.own(spec["ids"][0])] = reactor.listen("tcp:127.0.0.1:0", lambda link, node=node: node)
+        nodes[node.own(spec["ids"][0])] = reactor.listen("tcp:127.0.0.1:0", node.accept)
     print(json.dumps(nodes), flush=True)
     while True:
         reactor.poll(min(1.0, reactor.next_timer_s()))

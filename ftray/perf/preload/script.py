@@ -1,13 +1,12 @@
-"""`bench_preload_child.py REQUEST RESULT`: takes one measurement of bench_preload.py, and writes its figures to RESULT.
+"""`script.py REQUEST`: takes one measurement of the suite `preload`. `launch.py` starts it.
 
-The driver never imports the measured library itself, except as Ray Tune does. Workers get this program's functions by
-value, as those of any script. Nothing that it starts outlives it, and it stops when its standard input closes.
+Role: shell. The driver never imports the measured library itself, except as Ray Tune does. Workers get this script's
+functions by value.
 """
 
 from __future__ import annotations
 
 import importlib
-import json
 import os
 import signal
 import statistics
@@ -16,19 +15,20 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import psutil
 
-from ftray.perf.memory.run import check
-from ftray.perf.memory.systems import CPUS, POLL_S, started
-from ftray.perf.processes import cpu_percent, descendants, keep
+from ftray.perf.checks import check
+from ftray.perf.processes import cpu_percent, descendants, pin_to_cpus
+from ftray.perf.protocol import Recorder, Request
+from ftray.perf.rows import VALUE
+from ftray.perf.systems import POLL_S, started
 
 STORE_BYTES = 200 << 20
 IDLE_WINDOW_S = 1.0
 IDLE_PERCENT = 10
-"""Of one core. Ray's processes never stop polling."""
+"""Below this share of one core a session counts as idle. Ray's processes never stop polling."""
 ANSWER = 6
 
 
@@ -53,7 +53,7 @@ class Bench:
 
 
 def session_pids() -> list[int]:
-    """The driver and all that it has started. Its parent adopts the processes that detach themselves."""
+    """The driver and all that it has started. The driver's parent adopts the processes that detach themselves."""
     return descendants(os.getppid())
 
 
@@ -83,48 +83,50 @@ def actor_class(use: Callable[[], int]) -> type:
     return User
 
 
-def seconds_to_recover(pid: int, answer: Callable[[], tuple[int, int]]) -> float:
+def ms_to_recover(pid: int, answer: Callable[[], tuple[int, int]]) -> float:
     began_s = time.perf_counter()
     os.kill(pid, signal.SIGKILL)
     result, successor = answer()
     elapsed_s = time.perf_counter() - began_s
     check("the result, and whether another process gave it", (result, successor != pid), (ANSWER, True))
-    return elapsed_s
+    return elapsed_s * 1e3
 
 
 def restart(bench: Bench) -> dict[str, float]:
     actor = bench.api.remote(max_restarts=-1, max_task_retries=-1)(actor_class(bench.use)).remote()
 
     def answer() -> tuple[int, int]:
-        return bench.api.get(actor.answer.remote())
+        result, pid = bench.api.get(actor.answer.remote())
+        return result, pid
 
-    return {"seconds": statistics.median(seconds_to_recover(answer()[1], answer) for _ in range(bench.counts["kills"]))}
+    return {VALUE: statistics.median(ms_to_recover(answer()[1], answer) for _ in range(bench.counts["kills"]))}
 
 
 def retry(bench: Bench) -> dict[str, float]:
     use = bench.use
 
-    @bench.api.remote(max_retries=1)
-    def task(marker: str) -> tuple[int, int]:
+    def wait_unless_retried(marker: str) -> tuple[int, int]:
         result = use()
         if not os.path.islink(marker):
             os.symlink(str(os.getpid()), marker)  # A link appears together with its content.
             time.sleep(3600)
         return result, os.getpid()
 
+    task = bench.api.remote(max_retries=1)(wait_unless_retried)
+
     def once(marker: str) -> float:
         ref = task.remote(marker)
         while not os.path.islink(marker):
             if bench.api.wait([ref], timeout=POLL_S)[0]:
-                bench.api.get(ref)  # It has failed.
-        return seconds_to_recover(int(os.readlink(marker)), lambda: bench.api.get(ref))
+                bench.api.get(ref)  # Raises the task's error.
+        return ms_to_recover(int(os.readlink(marker)), lambda: bench.api.get(ref))
 
-    return {"seconds": statistics.median(once(os.path.abspath(f"victim-{n}")) for n in range(bench.counts["kills"]))}
+    return {VALUE: statistics.median(once(os.path.abspath(f"victim-{n}")) for n in range(bench.counts["kills"]))}
 
 
 def first(bench: Bench) -> dict[str, float]:
     check("the result", bench.api.get(bench.api.remote(bench.use).remote()), ANSWER)
-    return {"seconds": time.perf_counter() - bench.init_began_s}
+    return {VALUE: time.perf_counter() - bench.init_began_s}
 
 
 def actors(bench: Bench, idle: bool = True) -> dict[str, float]:
@@ -135,7 +137,7 @@ def actors(bench: Bench, idle: bool = True) -> dict[str, float]:
     user = bench.api.remote(actor_class(bench.use))
     handles = [user.remote() for _ in range(bench.counts["actors"])]
     answers = bench.api.get([handle.answer.remote() for handle in handles])
-    figures = {"seconds": time.perf_counter() - began_s, "pss_bytes": session_pss_bytes()}
+    figures = {VALUE: time.perf_counter() - began_s, "pss_bytes": session_pss_bytes()}
     check("the results", {result for result, _ in answers}, {ANSWER})
     return figures
 
@@ -154,11 +156,11 @@ def tune(bench: Bench) -> dict[str, float]:
     results = tune.Tuner(trial, param_space={"x": tune.grid_search(list(trials))}, run_config=config).fit()
     elapsed_s = time.perf_counter() - began_s
     check("the scores", sorted(result.metrics["score"] for result in results), [x * ANSWER for x in trials])
-    return {"seconds": elapsed_s}
+    return {VALUE: elapsed_s}
 
 
 LIBRARIES = {"pandas": use_pandas, "torch": use_torch}
-PROGRAMS: dict[str, Callable[[Bench], dict[str, float]]] = {
+CASES: dict[str, Callable[[Bench], dict[str, float]]] = {
     "restart": restart,
     "retry": retry,
     "actors": actors,
@@ -168,14 +170,15 @@ PROGRAMS: dict[str, Callable[[Bench], dict[str, float]]] = {
 }
 
 
-def measure(request: dict[str, Any], result: Path) -> None:
-    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
-    _ = importlib.import_module(request["api"]).init  # Importing the API is not measured.
+def measure(request: Request) -> None:
+    pin_to_cpus()
+    counts = {name: max(1, round(count * request.scale)) for name, count in request.settings.items()}
+    _ = importlib.import_module(request.system).init  # Importing the API is not measured.
     began_s = time.perf_counter()
-    with started(request["api"], STORE_BYTES) as system:
-        bench = Bench(system.api, LIBRARIES[request["library"]], request["counts"], began_s)
-        result.write_text(json.dumps(PROGRAMS[request["row"]](bench)))
+    with started(request.system, STORE_BYTES) as system:
+        bench = Bench(system.api, LIBRARIES[request.arguments["library"]], counts, began_s)
+        Recorder(request).sample(CASES[request.arguments["case"]](bench))
 
 
 if __name__ == "__main__":
-    sys.exit(keep(lambda: measure(json.loads(sys.argv[1]), Path(sys.argv[2]))))
+    measure(Request.decode(sys.argv[1]))

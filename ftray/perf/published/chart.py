@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from html import escape
 
 from ftray.perf.published.results import Results, times
-from ftray.perf.published.rows import SECTIONS
+from ftray.perf.published.sections import SECTIONS
 
 WIDTH = 640
 LINE = 21
@@ -35,7 +35,7 @@ def _bar(y: int, title: str, speed: float) -> Iterator[str]:
 
 
 def chart(results: Results) -> str:
-    bars = []
+    bars: list[str] = []
     y = TOP
     for section in SECTIONS:
         speeds = [(row.title, speed) for row in section.rows if (speed := results.speed(row))]

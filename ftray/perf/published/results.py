@@ -6,8 +6,8 @@ from typing import Literal
 
 import msgspec
 
-from ftray.perf.figures import figures, ratio
-from ftray.perf.published.rows import Row
+from ftray.perf.figures import Figures, ratio
+from ftray.perf.rows import Row
 
 Outcome = list[float] | Literal["unfinished", "failed"]
 """The measurements of one row on one system, or why there are none."""
@@ -20,17 +20,17 @@ class Results(msgspec.Struct):
     about: dict[str, str]
     """The machine and the versions."""
     rows: dict[str, dict[str, Outcome]]
-    """By row and system."""
+    """The outcomes by row and system."""
 
     def speeds(self, row: Row) -> dict[str, float]:
-        """By other system, ftray's speed as a multiple of that system's, if both have finished."""
+        """ftray's speed as a multiple of each other system's, if both have finished."""
         outcomes = self.rows.get(row.name, {})
-        finished = {system: figures(each) for system, each in outcomes.items() if isinstance(each, list)}
+        finished = {system: Figures(tuple(each)) for system, each in outcomes.items() if isinstance(each, list)}
         ours = finished.pop("ftray", None)
         return {system: ratio(ours, theirs, row.more_is_better) for system, theirs in finished.items()} if ours else {}
 
     def speed(self, row: Row) -> float | None:
-        """As a multiple of the best alternative's."""
+        """ftray's speed as a multiple of the best alternative's."""
         return min(self.speeds(row).values(), default=None)
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from ftray.perf.memory.systems import NODE_MEMORY_BYTES, POLL_S
+from ftray.perf.systems import NODE_MEMORY_BYTES, POLL_S
 from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT
 
 HEAD_STORE_BYTES = 1_000_000_000
@@ -39,7 +39,7 @@ class Cluster(Protocol):
     def submit(self, function: Callable[..., Any], *arguments: Any) -> Any: ...
 
     def wait(self, futures: Sequence[Any]) -> None:
-        """Leaves the values where they are."""
+        """Waits for the tasks, and leaves their values where they are."""
 
     def get(self, futures: Sequence[Any]) -> list[Any]: ...
     def counter(self, name: str, step_s: float) -> Add: ...
@@ -76,7 +76,7 @@ class RayLike:
         self._api.wait(list(futures), num_returns=len(futures), fetch_local=False)
 
     def get(self, futures: Sequence[Any]) -> list[Any]:
-        return self._api.get(list(futures))
+        return list(self._api.get(list(futures)))
 
 
 class FtrayProgress:
@@ -84,7 +84,7 @@ class FtrayProgress:
         importlib.import_module("ftray").save_progress(value)
 
     def load(self) -> int:
-        return importlib.import_module("ftray").load_progress(0)
+        return int(importlib.import_module("ftray").load_progress(0))
 
 
 class Ftray(RayLike):
@@ -100,16 +100,16 @@ class Ftray(RayLike):
 
 
 class RayProgress:
-    """In the key-value store of Ray's head."""
+    """Progress that is saved in the key-value store of Ray's head."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     def save(self, value: int) -> None:
-        importlib.import_module("ray.experimental.internal_kv")._internal_kv_put(self._name, str(value))
+        importlib.import_module("ray.experimental.internal_kv")._internal_kv_put(self._name, str(value))  # noqa: SLF001
 
     def load(self) -> int:
-        return int(importlib.import_module("ray.experimental.internal_kv")._internal_kv_get(self._name) or 0)
+        return int(importlib.import_module("ray.experimental.internal_kv")._internal_kv_get(self._name) or 0)  # noqa: SLF001
 
 
 class SavingCounter(Counter):
@@ -135,7 +135,7 @@ class Ray(RayLike):
 
     def add_worker(self) -> list[int]:
         with self._starting:
-            node = self._add_node(wait=False)  # Its wait is for all nodes, killed ones too.
+            node = self._add_node(wait=False)  # Ray's own wait is for all nodes, killed ones too.
         while not any(each["NodeID"] == node.node_id for each in self._api.nodes()):
             time.sleep(POLL_S)
         return [each.process.pid for processes in node.all_processes.values() for each in processes]
@@ -150,7 +150,7 @@ class Ray(RayLike):
 
 
 class DaskProgress:
-    """In the metadata of Dask's scheduler."""
+    """Progress that is saved in the metadata of Dask's scheduler."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -159,7 +159,7 @@ class DaskProgress:
         importlib.import_module("distributed").get_client().set_metadata(self._name, value)
 
     def load(self) -> int:
-        return importlib.import_module("distributed").get_client().get_metadata(self._name, 0)
+        return int(importlib.import_module("distributed").get_client().get_metadata(self._name, 0))
 
 
 def add_to(counter: Counter, amount: int) -> Counter:
@@ -190,7 +190,7 @@ class Dask:
         importlib.import_module("distributed").wait(futures)
 
     def get(self, futures: Sequence[Any]) -> list[Any]:
-        return self._client.gather(list(futures))
+        return list(self._client.gather(list(futures)))
 
     def counter(self, name: str, step_s: float) -> Add:
         """Dask's actors die with their worker, so the driver holds the state, and each call is a task."""
@@ -199,7 +199,7 @@ class Dask:
         def add(sequence: int, amount: int) -> int:
             nonlocal state
             state = self.submit(add_to, state, amount).result()
-            return state.total
+            return int(state.total)
 
         return add
 
@@ -210,21 +210,21 @@ class Dask:
 @contextmanager
 def started(system: str, is_labelled: bool) -> Iterator[Cluster]:
     """A head, with this process as its driver. The caller's `keep` ends the processes of Ray and Dask."""
-    head = {"num_cpus": 0, "object_store_memory": HEAD_STORE_BYTES}
+    head: dict[str, Any] = {"num_cpus": 0, "object_store_memory": HEAD_STORE_BYTES}
     if system == "dask":
         import dask
         from distributed import Client, LocalCluster
 
         dask.config.set({"distributed.scheduler.allowed-failures": FAILURES_MAX})
-        # Its scheduler serves HTTP even without a dashboard.
+        # Dask's scheduler serves HTTP even without a dashboard.
         web = {"dashboard_address": "127.0.0.1:0", "scheduler_kwargs": {"dashboard": False}}
         yield Dask(Client(LocalCluster(n_workers=0, host="127.0.0.1", **web)))
     elif system == "ray":
         import ray
         import ray.cluster_utils
 
-        # Its exit hooks are signal handlers, which the threads that add workers cannot set.
         head["include_dashboard"] = False
+        # Ray's exit hooks are signal handlers, which the threads that add workers cannot set.
         cluster = ray.cluster_utils.Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
         ray.init(address=cluster.address)
         yield Ray(ray, cluster, is_labelled)

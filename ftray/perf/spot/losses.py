@@ -1,4 +1,4 @@
-"""When workers are killed, and for how long they were up. Pure."""
+"""The schedule by which workers are killed, and the time for which they were up."""
 
 from __future__ import annotations
 
@@ -17,12 +17,19 @@ class Loss(NamedTuple):
     """The victims. A replacement takes the slot of its predecessor."""
 
 
-def draw(rng: Random, scale: float) -> Iterator[Loss]:
-    """Each three losses have each size once, so that no seed spares a program the total loss."""
+def draw(rng: Random, scale: float, limit_s: float) -> Iterator[Loss]:
+    """The losses of a program that may take `limit_s`. Each three have each size once, so that no seed spares a
+    program the total loss.
+
+    A smaller scale shortens the whole schedule, not only its gaps. Steps and the starts of workers keep their length,
+    so under endless losses with short gaps no step would ever finish.
+    """
     at_s = 0.0
     while True:
         for size in rng.sample(SIZES, len(SIZES)):
             at_s += rng.uniform(*GAP_S) * scale
+            if at_s > limit_s * min(scale, 1):
+                return
             yield Loss(at_s, rng.sample(range(WORKERS), size))
 
 

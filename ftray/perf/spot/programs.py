@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
-from ftray.perf.memory.run import check
-from ftray.perf.spot.clusters import Cluster, Progress
+from ftray.perf.checks import check
 from ftray.perf.spot.losses import WORKERS
+
+from .clusters import Cluster, Progress
 
 STEPS = 100
 STEP_S = 0.3
@@ -34,9 +35,9 @@ def compute(number: int, *inputs: bytes) -> bytes:
 
 
 def iterative(cluster: Cluster, steps: int) -> None:
-    """100 rounds, each of which needs the four 1 MB results of the last"""
-    results = []
-    expected = []
+    """100 rounds, each of which needs the four 1 MB results of the last."""
+    results: list[Any] = []
+    expected: list[bytes] = []
     for _ in range(steps):
         results = [cluster.submit(compute, number, *results) for number in range(WORKERS)]
         expected = [digest(number, *expected) for number in range(WORKERS)]
@@ -45,7 +46,7 @@ def iterative(cluster: Cluster, steps: int) -> None:
 
 
 def independent(cluster: Cluster, steps: int) -> None:
-    """400 independent results of 1 MB, collected at the end"""
+    """400 independent results of 1 MB, collected at the end."""
     results = [cluster.submit(compute, number) for number in range(steps * WORKERS)]
     cluster.wait(results)
     for number, value in enumerate(cluster.get(results)):
@@ -53,7 +54,7 @@ def independent(cluster: Cluster, steps: int) -> None:
 
 
 def actors(cluster: Cluster, steps: int) -> None:
-    """four durable actors, with 100 calls each"""
+    """Four durable actors, with 100 calls each."""
 
     def client(number: int) -> None:
         add = cluster.counter(f"counter-{number}", STEP_S)
@@ -74,11 +75,6 @@ def count_up(saved: Progress, steps: int) -> int:
 
 
 def progress(cluster: Cluster, steps: int) -> None:
-    """four tasks of 30 s, which save their progress every 0.3 s"""
+    """Four tasks of 30 s, which save their progress every 0.3 s."""
     results = [cluster.submit(count_up, cluster.progress(f"task-{number}"), steps) for number in range(WORKERS)]
     check("the tasks' steps", cluster.get(results), [steps] * WORKERS)
-
-
-PROGRAMS: dict[str, Callable[[Cluster, int], None]] = {
-    program.__name__: program for program in (iterative, independent, actors, progress)
-}

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from ftray.perf.libraries.telemetry import TELEMETRY_OFF
+from ftray.perf.isolation import TELEMETRY_OFF
 
 TIMEOUT_S = 600
 

@@ -7,8 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from ftray.perf.libraries.harness import run_to_end
+from external.libraries.harness import run_to_end
 
 FOLDER = Path(__file__).parents[3] / "docs" / "examples" / "libraries"
 ENDS = {"serve_model": "no answer was wrong", "embed_table": "each of 2000 texts has one vector"}

@@ -13,7 +13,7 @@ import pytest
 
 from ftray.api.absent import ABSENT, ABSENT_NAMES
 from ftray.api.calls.options import UNSUPPORTED
-from ftray.perf.libraries.telemetry import private_home
+from ftray.perf.isolation import private_home
 
 EXPLAINED = {
     "{}:{}".format(*name.removeprefix("ftray").rpartition(".")[::2]).removeprefix(".")

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from external.libraries.harness import run_to_end
 
 from ftray.compat.raylibs.versions import SUPPORTED, TESTED_VERSIONS
-from ftray.perf.libraries.harness import run_to_end
 
 PROGRAMS = Path(__file__).parent / "ray_libraries"
 UNTESTED_VERSION = "2.60.1"

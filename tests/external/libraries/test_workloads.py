@@ -6,16 +6,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from external.libraries.harness import python_without_ray
 
-from ftray.perf.libraries.harness import (
-    FTRAY_RUN,
-    NODE,
-    WORKLOADS,
-    environment_of,
-    python_without_ray,
-    running,
-    three_nodes,
-)
+from ftray.perf.libraries.harness import NODE, environment_of, running, three_nodes
+from ftray.perf.libraries.rows import WORKLOADS
+from ftray.perf.processes import FTRAY_RUN
 
 ONCE = [name for name in WORKLOADS if name != "xgboost-elastic"]
 """Elastic training differs only after a failure."""

@@ -6,15 +6,13 @@ from xml.etree import ElementTree
 
 import pytest
 
-from ftray.perf.everyday import programs as everyday
-from ftray.perf.memory.launch import CHECKOUT
-from ftray.perf.memory.rows import select
-from ftray.perf.published.__main__ import read, resumed
+from ftray.perf import catalog
 from ftray.perf.published.chart import chart
 from ftray.perf.published.page import headlines, page, readme_with
+from ftray.perf.published.publishing import finish, read, resumed, write
 from ftray.perf.published.results import Results
-from ftray.perf.published.rows import DASK, EVERYDAY, SORTS, SPOT
-from ftray.perf.spot.programs import PROGRAMS
+from ftray.perf.published.sections import EVERYDAY, SECTIONS, SORTS
+from ftray.perf.runner import SOURCE, BenchmarkError
 
 ROWS = {
     "join": {"ftray": [1.0], "dask": [2.0]},
@@ -28,18 +26,16 @@ RESULTS = Results("Made up.", {"date": "Monday", "processor": "small"}, ROWS)
 
 
 def test_the_published_files_follow_from_the_published_results() -> None:
-    results = read(CHECKOUT / "docs" / "benchmarks.json")
-    readme = (CHECKOUT / "README.md").read_text("utf-8")
-    remedy = "run: make benchmarks BENCHMARKS_ARGS='--publish docs/benchmarks.json'"
-    assert (CHECKOUT / "docs" / "benchmarks.md").read_text("utf-8") == page(results), remedy
-    assert (CHECKOUT / "docs" / "benchmarks.svg").read_text("utf-8") == chart(results), remedy
+    results = read(SOURCE / "docs" / "benchmarks.json")
+    readme = (SOURCE / "README.md").read_text("utf-8")
+    remedy = "run: make bench BENCH='--publish docs/benchmarks.json'"
+    assert (SOURCE / "docs" / "benchmarks.md").read_text("utf-8") == page(results), remedy
+    assert (SOURCE / "docs" / "benchmarks.svg").read_text("utf-8") == chart(results), remedy
     assert readme == readme_with(results, readme), remedy
 
 
-def test_each_row_has_a_program_and_no_dask_program_is_left_out() -> None:
-    assert {row.name for row in EVERYDAY.rows} <= vars(everyday).keys()
-    assert {row.name for row in SPOT.rows} <= PROGRAMS.keys()
-    assert {row.name for row in DASK.rows + SORTS.rows} == {x.name for x in select(["collections", "tpch", "sorts"])}
+def test_rows_of_different_suites_do_not_share_a_key_in_the_results() -> None:
+    assert len({row.name for row in catalog.select(["published"])}) == sum(len(each.rows) for each in SECTIONS)
 
 
 def test_the_speed_is_against_the_best_alternative() -> None:
@@ -67,5 +63,20 @@ def test_the_chart_has_the_whole_programs() -> None:
 
 def test_a_run_resumes_without_its_failures_and_only_on_its_machine() -> None:
     assert resumed(RESULTS, {"date": "Tuesday", "processor": "small"}).rows.keys() == ROWS.keys() - {"iterative"}
-    with pytest.raises(SystemExit, match="another machine"):
+    with pytest.raises(BenchmarkError, match="another machine"):
         resumed(RESULTS, {"date": "Monday", "processor": "large"})
+
+
+def test_only_a_whole_run_without_failures_or_options_is_published(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    published = []
+    monkeypatch.setattr("ftray.perf.published.publishing.publish", published.append)
+    write(RESULTS, tmp_path)
+    with pytest.raises(BenchmarkError, match="a system failed in iterative"):
+        finish(tmp_path, is_whole=True)
+    write(Results("", {"options": "--scale 0.1"}, {}), tmp_path)
+    finish(tmp_path, is_whole=True)
+    write(Results("", {}, {}), tmp_path)
+    finish(tmp_path, is_whole=False)
+    assert published == []
+    finish(tmp_path, is_whole=True)
+    assert published == [Results("", {}, {})]

@@ -3,6 +3,8 @@ of pandas."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import daft
 import numpy as np
 import pandas
@@ -29,23 +31,23 @@ for index in range(FILES):
     readings[index * ROWS : (index + 1) * ROWS].to_parquet(probe.folder / "readings" / f"{index}.parquet")
 
 
-@daft.func.batch(return_dtype=daft.DataType.int64(), use_process=False)
-def calibrate(raw):
+@daft.func.batch(return_dtype=daft.DataType.int64(), use_process=False)  # type: ignore[untyped-decorator]
+def calibrate(raw: Any) -> Any:
     probe.visit()
     return raw.to_arrow().to_numpy() * 3 + 1
 
 
 @daft.cls(max_concurrency=2, use_process=False)
 class Grader:
-    def __init__(self, limits):
+    def __init__(self, limits: list[int]) -> None:
         self.limits = np.array(limits)
 
-    @daft.method.batch(return_dtype=daft.DataType.int64())
-    def grade(self, raw):
+    @daft.method.batch(return_dtype=daft.DataType.int64())  # type: ignore[untyped-decorator]
+    def grade(self, raw: Any) -> Any:
         return np.searchsorted(self.limits, raw.to_arrow().to_numpy())
 
 
-def queries():
+def queries() -> tuple[Any, ...]:
     frame = daft.read_parquet(str(probe.folder / "readings"))
     total = frame.select(calibrate(frame["raw"]).alias("value")).sum("value").to_pydict()["value"][0]
     joined = frame.join(daft.from_pandas(sensors), on="sensor", strategy="hash")

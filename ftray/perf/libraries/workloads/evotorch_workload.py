@@ -4,6 +4,8 @@ one with the same seed does. Then PGPE with gradients computed on the actors mus
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from evotorch import Problem
@@ -16,11 +18,11 @@ probe = Probe()
 torch.set_num_threads(1)
 
 
-def rastrigin(x):
+def rastrigin(x: Any) -> Any:
     return (x**2 - 10 * torch.cos(2 * torch.pi * x) + 10).sum(dim=-1)
 
 
-def problem_of(fitness, **arguments):
+def problem_of(fitness: Callable[[Any], Any], **arguments: Any) -> Problem:
     return Problem(
         "min",
         fitness,
@@ -32,14 +34,14 @@ def problem_of(fitness, **arguments):
     )
 
 
-def search(problem):
+def search(problem: Problem) -> Any:
     torch.manual_seed(1)
     searcher = SNES(problem, popsize=300, stdev_init=1.0)
     searcher.run(GENERATIONS)
     return searcher.status["center"].clone()
 
 
-def watched(x, calls=itertools.count()):  # noqa: B008
+def watched(x: Any, calls: Iterator[int] = itertools.count()) -> Any:  # noqa: B008
     probe.visit(may_die=next(calls) == GENERATIONS // 2)
     return rastrigin(x)
 

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import numpy as np
 from flwr.client import ClientApp, NumPyClient
-from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.common import Context, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import ServerApp, ServerAppComponents, ServerConfig
 from flwr.server.strategy import FedAvg
 from flwr.simulation import run_simulation, start_simulation
@@ -21,22 +22,22 @@ SHAPE = (400, 250)
 probe = Probe()
 
 
-def trained(weights, client):
+def trained(weights: Any, client: int) -> Any:
     x = np.random.default_rng(client).normal(size=(64, SHAPE[0]))
     return weights - 0.001 * x.T @ (x @ weights - x[:, : SHAPE[1]])
 
 
-class Client(NumPyClient):
-    def __init__(self, index):
+class Client(NumPyClient):  # type: ignore[misc]
+    def __init__(self, index: int) -> None:
         self.index = index
 
-    def fit(self, parameters, config):
+    def fit(self, parameters: Any, config: Any) -> Any:
         probe.visit(may_die=config["round"] > 1)
         return [trained(parameters[0], self.index)], 64, {"client": self.index}
 
 
-class Recording(FedAvg):
-    def __init__(self):
+class Recording(FedAvg):  # type: ignore[misc]
+    def __init__(self) -> None:
         start = ndarrays_to_parameters([np.zeros(SHAPE)])
         super().__init__(
             fraction_evaluate=0,
@@ -45,14 +46,14 @@ class Recording(FedAvg):
             initial_parameters=start,
             on_fit_config_fn=lambda number: {"round": number},
         )
-        self.replied = []
+        self.replied: list[list[int]] = []
 
-    def configure_fit(self, server_round, parameters, client_manager):
+    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         if server_round % STEPS == 1:
             probe.begin()
         return super().configure_fit(server_round, parameters, client_manager)
 
-    def aggregate_fit(self, server_round, results, failures):
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
         self.replied.append([result.metrics["client"] for _, result in results])
         parameters, metrics = super().aggregate_fit(server_round, results, failures)
         if parameters is not None:
@@ -62,7 +63,7 @@ class Recording(FedAvg):
         return parameters, metrics
 
 
-def client_of(context):
+def client_of(context: Context) -> Any:
     return Client(int(context.node_config["partition-id"])).to_client()
 
 

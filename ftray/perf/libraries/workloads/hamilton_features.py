@@ -16,9 +16,9 @@ def cost(spend: pandas.Series, signups: pandas.Series) -> pandas.Series:
     return spend / signups
 
 
-@ray_remote_options(scheduling_strategy="SPREAD")
-@parameterize(**{f"mean_{days}": {"days": value(days)} for days in WINDOWS})
-def mean(cost: pandas.Series, days: int, visit: Callable) -> pandas.Series:
+@ray_remote_options(scheduling_strategy="SPREAD")  # type: ignore[untyped-decorator]
+@parameterize(**{f"mean_{days}": {"days": value(days)} for days in WINDOWS})  # type: ignore[untyped-decorator]
+def mean(cost: pandas.Series, days: int, visit: Callable) -> pandas.Series:  # type: ignore[type-arg]
     visit()
     return cost.rolling(days, min_periods=1).mean()
 
@@ -31,9 +31,9 @@ def lag() -> Parallelizable[int]:
     yield from range(1, 13)
 
 
-def correlation(lag: int, cost: pandas.Series) -> tuple:
+def correlation(lag: int, cost: pandas.Series) -> tuple:  # type: ignore[type-arg]
     return lag, cost.autocorr(lag)
 
 
-def correlations(correlation: Collect[tuple]) -> dict:
+def correlations(correlation: Collect[tuple]) -> dict:  # type: ignore[type-arg]
     return dict(correlation)

@@ -3,6 +3,9 @@ must be those of Hamilton alone."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import hamilton_features
 import numpy as np
 import pandas
@@ -20,13 +23,13 @@ random = np.random.default_rng(0)
 inputs = {"spend": pandas.Series(random.uniform(10, 90, DAYS)), "signups": pandas.Series(random.integers(1, 50, DAYS))}
 
 
-def drivers(adapter, executor):
+def drivers(adapter: Any, executor: Any) -> tuple[Any, Any]:
     static = driver.Builder().with_modules(hamilton_features).with_adapters(adapter).build()
     dynamic = driver.Builder().with_modules(hamilton_features).enable_dynamic_execution(allow_experimental_mode=True)
     return static, dynamic.with_remote_executor(executor).build()
 
 
-def compute(static, dynamic, spend, visit):
+def compute(static: Any, dynamic: Any, spend: Any, visit: Callable[[], None]) -> tuple[Any, Any]:
     features = static.execute(FEATURES, inputs={**inputs, "spend": spend, "visit": visit})
     return features, dynamic.execute(["correlations"], inputs=inputs)["correlations"]
 

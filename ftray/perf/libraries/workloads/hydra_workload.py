@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Any
 
 import hydra
 import numpy as np
@@ -19,15 +20,15 @@ probe = Probe()
 ConfigStore.instance().store(name="ridge", node={"penalty": 1.0, "degree": 1})
 
 
-def loss(penalty, degree):
+def loss(penalty: float, degree: int) -> float:
     x = np.random.default_rng(0).uniform(-2, 2, 100_000)
     powers = np.vander(x, degree + 1)
     weights = np.linalg.solve(powers.T @ powers + penalty * np.eye(degree + 1), powers.T @ np.sin(x))
     return float(np.mean((powers @ weights - np.sin(x)) ** 2))
 
 
-@hydra.main(config_name="ridge", version_base=None)
-def fit(config):
+@hydra.main(config_name="ridge", version_base=None)  # type: ignore[untyped-decorator]
+def fit(config: Any) -> None:
     probe.visit()
     Path(HydraConfig.get().runtime.output_dir, "loss").write_text(repr(loss(config.penalty, config.degree)))
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import modin.config
 import modin.pandas
 import numpy as np
@@ -30,8 +33,8 @@ pandas.DataFrame(
 ).to_parquet(probe.folder / "customers.parquet")
 
 
-def report(pd, visit):
-    def with_tax(cents):
+def report(pd: Any, visit: Callable[[], None]) -> list[pandas.DataFrame]:
+    def with_tax(cents: int) -> int:
         if cents % 5_000 == 0:
             visit()
         return cents * 119 // 100

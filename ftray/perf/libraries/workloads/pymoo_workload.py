@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import numpy as np
 from probe import Probe
 from pymoo.algorithms.moo.nsga2 import NSGA2
@@ -12,14 +15,14 @@ from pymoo.parallelization.ray import RayParallelization
 probe = Probe()
 
 
-class Oscillator(ElementwiseProblem):
+class Oscillator(ElementwiseProblem):  # type: ignore[misc]
     """Trades the error of a damped spring against its stiffness and damping."""
 
-    def __init__(self, visit, **arguments):
+    def __init__(self, visit: Callable[[], None], **arguments: Any) -> None:
         super().__init__(n_var=2, n_obj=2, xl=0.1, xu=5.0, **arguments)
         self.visit = visit
 
-    def _evaluate(self, x, out):
+    def _evaluate(self, x: Any, out: dict[str, Any]) -> None:
         self.visit()
         stiffness, damping = map(float, x)
         position = 1.0
@@ -32,7 +35,7 @@ class Oscillator(ElementwiseProblem):
         out["F"] = [error, stiffness + damping]
 
 
-def front(problem):
+def front(problem: Oscillator) -> Any:
     return minimize(problem, NSGA2(pop_size=40), ("n_gen", 10), seed=1).F
 
 

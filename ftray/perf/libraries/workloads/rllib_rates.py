@@ -1,9 +1,11 @@
-"""Steps of CartPole a second that two remote runners sample for PPO. Prints the figures as JSON."""
+"""`rllib_rates.py sampling|training`: prints the steps of CartPole a second that two runners sample for PPO."""
 
 from __future__ import annotations
 
 import json
+import sys
 import time
+from collections.abc import Callable
 
 import ray
 from ray.rllib.algorithms.ppo import PPOConfig
@@ -13,7 +15,7 @@ BATCH = 4000
 ROUNDS = 4
 
 
-def rate(work):
+def rate(work: Callable[[], object]) -> float:
     work()
     began = time.perf_counter()
     for _ in range(ROUNDS):
@@ -21,20 +23,16 @@ def rate(work):
     return BATCH * ROUNDS / (time.perf_counter() - began)
 
 
-def main():
+def main() -> None:
     ray.init(log_to_driver=False)
     config = PPOConfig().environment("CartPole-v1").env_runners(num_env_runners=2)
     algorithm = config.training(train_batch_size_per_learner=BATCH, num_epochs=1).build_algo()
 
-    def sample():
+    def sample() -> None:
         group = algorithm.env_runner_group
         synchronous_parallel_sample(worker_set=group, max_env_steps=BATCH, _uses_new_env_runners=True)
 
-    figures = {
-        "RLlib, sampling alone, samples/s": rate(sample),
-        "RLlib, with training, samples/s": rate(algorithm.train),
-    }
-    print(json.dumps(figures))
+    print(json.dumps({"value": rate(sample if sys.argv[1] == "sampling" else algorithm.train)}))
     algorithm.stop()
 
 

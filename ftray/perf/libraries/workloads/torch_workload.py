@@ -3,6 +3,9 @@ the actors are replaced in the same group, and go on from the last epoch. The we
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import ray
 import torch
 import torch.distributed as dist
@@ -17,12 +20,12 @@ probe = Probe()
 torch.set_num_threads(1)
 
 
-def new_model():
+def new_model() -> Any:
     torch.manual_seed(0)
     return torch.nn.Sequential(torch.nn.Linear(256, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
 
 
-def descend(model, x, average=lambda gradient: gradient):
+def descend(model: Any, x: Any, average: Callable[[Any], Any] = lambda gradient: gradient) -> None:
     loss = torch.nn.functional.mse_loss(model(x), x[:, :3].sum(dim=1, keepdim=True))
     gradient = average(torch.nn.utils.parameters_to_vector(torch.autograd.grad(loss, model.parameters())))
     weights = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
@@ -31,44 +34,45 @@ def descend(model, x, average=lambda gradient: gradient):
 
 @ray.remote(num_cpus=1)
 class Trainer:
-    def __init__(self, rank, size):
+    def __init__(self, rank: int, size: int) -> None:
         self.rank = rank
         self.size = size
         self.model = new_model()
 
-    def listen(self):
+    def listen(self) -> tuple[str, int]:
         host = ray.util.get_node_ip_address()
         self.store = dist.TCPStore(host, 0, self.size, is_master=True, wait_for_workers=False)
         return host, self.store.port
 
-    def join(self, address):
+    def join(self, address: tuple[str, int]) -> None:
         store = self.store if self.rank == 0 else dist.TCPStore(*address, self.size)
         dist.init_process_group("gloo", store=store, rank=self.rank, world_size=self.size)
 
-    def load(self, weights):
+    def load(self, weights: Any) -> None:
         self.model.load_state_dict(weights)
 
-    def step(self, batch, epoch):
+    def step(self, batch: Any, epoch: int) -> None:
         probe.visit(may_die=epoch == EPOCHS // 2)
         descend(self.model, batch.chunk(self.size)[self.rank], self.average)
 
-    def average(self, gradient):
+    def average(self, gradient: Any) -> Any:
         dist.all_reduce(gradient)
         return gradient / self.size
 
-    def weights(self):
+    def weights(self) -> Any:
         return self.model.state_dict()
 
 
-def start_trainers():
+def start_trainers() -> list[Any]:
     places = [PlacementGroupSchedulingStrategy(group, index) for index in range(size)]
-    started = [Trainer.options(scheduling_strategy=place).remote(rank, size) for rank, place in enumerate(places)]
+    trainer_class: Any = Trainer
+    started = [trainer_class.options(scheduling_strategy=place).remote(rank, size) for rank, place in enumerate(places)]
     address = started[0].listen.remote()
     ray.get([trainer.join.remote(address) for trainer in started])
     return started
 
 
-def train():
+def train() -> Any:
     weights = new_model().state_dict()
     epoch = 0
     failures = 0

@@ -4,6 +4,7 @@ XGBoost alone. With the argument `elastic`, training goes on without a lost acto
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import numpy as np
 import xgboost
@@ -21,12 +22,12 @@ x = np.random.default_rng(0).integers(16, size=(ROWS, 12)).astype(np.float32)
 y = (x[:, 0] * x[:, 1] + 5 * x[:, 2] > 90).astype(np.float32)
 
 
-class Visit(xgboost.callback.TrainingCallback):
-    def after_iteration(self, model, epoch, evals_log):
+class Visit(xgboost.callback.TrainingCallback):  # type: ignore[misc]
+    def after_iteration(self, model: Any, epoch: int, evals_log: Any) -> None:
         probe.visit(may_die=epoch == TREES // 2)
 
 
-def train_and_predict():
+def train_and_predict() -> tuple[Any, Any]:
     actors = {"num_actors": 3 if probe.on_cluster else 2, "cpus_per_actor": 1}
     recovery = {"max_actor_restarts": 2, "elastic_training": elastic, "max_failed_actors": 2 if elastic else 0}
     data = RayDMatrix(x, y)

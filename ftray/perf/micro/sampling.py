@@ -15,14 +15,20 @@ import json
 import os
 import signal
 import threading
+import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
+from typing import NamedTuple
+
+from ftray.perf.processes import cpu_ns, descendants, process_name
 
 VARIABLE = "FTRAY_PERF_SAMPLES"
-"""Names the folder; unset, nothing is sampled."""
+"""Names the folder for the samples. Without it, nothing is sampled."""
+USAGE_FILE = "usage"
 INTERVAL_S = 0.004
 WRITE_EVERY = 10
 
@@ -44,6 +50,43 @@ class Sampled:
     pid: int
     samples: int
     hottest: tuple[HotSpot, ...]
+
+
+class CpuUsage(NamedTuple):
+    """The processor time of one process during a benchmark, as a share of the benchmark's duration."""
+
+    pid: int
+    name: str
+    share: float
+
+
+@contextmanager
+def usage_recorded_if_asked() -> Iterator[None]:
+    """If the environment names a folder, records there the CPU use of this process and its descendants in the block."""
+    folder = os.environ.get(VARIABLE)
+    if not folder:
+        yield
+        return
+    _counts.clear()  # The session's start is not part of the profile.
+    started = time.monotonic()
+    before_ns = _cpu_times_ns()
+    yield
+    elapsed_ns = (time.monotonic() - started) * 1e9
+    used = [
+        CpuUsage(pid, process_name(pid), (after_ns - before_ns.get(pid, 0)) / elapsed_ns)
+        for pid, after_ns in _cpu_times_ns().items()
+    ]
+    Path(folder, USAGE_FILE).write_text(json.dumps(used), encoding="utf-8")
+
+
+def _cpu_times_ns() -> dict[int, int]:
+    return {pid: cpu_ns(pid) for pid in (os.getpid(), *descendants(os.getpid()))}
+
+
+def usage(folder: Path) -> list[CpuUsage]:
+    """The CPU use that a run has recorded; nothing if it was stopped before its end."""
+    path = folder / USAGE_FILE
+    return [CpuUsage(*each) for each in json.loads(path.read_text(encoding="utf-8"))] if path.exists() else []
 
 
 def start_if_asked() -> None:
@@ -92,7 +135,7 @@ def hottest(lines: Iterable[tuple[str, int]], top: int) -> tuple[HotSpot, ...]:
 
 
 def _short(where: str) -> str:
-    """`package/module.py function` without what comes before the package."""
+    """Shortens `path:function` to `package/module.py function`."""
     path, _, function = where.rpartition(":")
     for mark in ("/site-packages/", "/ftray/", "/lib/python"):
         _, found, after = path.rpartition(mark)

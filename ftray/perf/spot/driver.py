@@ -1,31 +1,30 @@
-"""`python -m ftray.perf.spot.child REQUEST RESULT`: runs one program while workers are killed, and writes its figures.
+"""Runs one program in a child of the runner, while workers are killed and replaced.
 
-REQUEST is JSON, from `__main__.py`. A program that is unfinished at the limit has the figure `unfinished`.
+Role: shell.
 """
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import random
-import sys
 import threading
 import time
+import traceback
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 import psutil
 
-from ftray.perf.memory.systems import CPUS
-from ftray.perf.processes import keep
+from ftray.perf.processes import pin_to_cpus
+from ftray.perf.protocol import Recorder, Request, Sample, load
+from ftray.perf.rows import VALUE
 from ftray.perf.spot import losses
-from ftray.perf.spot.clusters import Cluster, started
 from ftray.perf.spot.losses import WORKERS
-from ftray.perf.spot.programs import PROGRAMS, STEP_S, STEPS, compute
+
+from .clusters import Cluster, started
+from .programs import STEP_S, STEPS, compute
 
 
 @dataclass
@@ -67,52 +66,55 @@ class Fleet:
             self._slots[slot] = self._threads.submit(self._start)
 
 
-def run(cluster: Cluster, request: dict[str, Any]) -> dict[str, float]:
+def run(cluster: Cluster, request: Request) -> Sample | None:
+    """The program's figures; None if it was unfinished at the limit."""
+    program = load(request.program)
+    limit_s = request.settings["limit_s"]
+    steps = max(2, round(STEPS * request.scale))
     fleet = Fleet(cluster)
-    steps = max(2, round(STEPS * request["scale"]))
     cluster.get([cluster.submit(compute, number) for number in range(2 * WORKERS)])
     ended: Future[float] = Future()
 
-    def program() -> None:
+    def run_program() -> None:
         try:
-            PROGRAMS[request["program"]](cluster, steps)
+            program(cluster, steps)
             ended.set_result(time.monotonic())
         except BaseException as error:
             ended.set_exception(error)
 
     begin_s = time.monotonic()
-    threading.Thread(target=program, name="program", daemon=True).start()
+    threading.Thread(target=run_program, name="program", daemon=True).start()
 
     def ends_by(at_s: float) -> bool:
         return bool(wait([ended], max(0.0, begin_s + at_s - time.monotonic())).done)
 
-    for loss in losses.draw(random.Random(request["seed"]), request["scale"]) if request["kills"] else ():
-        if loss.at_s > request["limit_s"] or ends_by(loss.at_s):
+    rng = random.Random(request.settings["seed"] + request.repeat)
+    for loss in losses.draw(rng, request.scale, limit_s) if request.settings["kills"] else ():
+        if ends_by(loss.at_s):
             break
         fleet.replace(loss.slots)
-    if not ends_by(request["limit_s"]) or ended.result() > begin_s + request["limit_s"]:
-        return {"unfinished": 1}
+    if not ends_by(limit_s) or ended.result() > begin_s + limit_s:
+        return None
     end_s = ended.result()
     fleet.settle()
     up_s = losses.up_seconds([(each.joined_s, each.killed_s) for each in fleet.all], begin_s, end_s)
     return {
-        "seconds": end_s - begin_s,
-        "wasted": 1 - steps * STEP_S * WORKERS / up_s,
-        "killed": sum(each.killed_s < end_s for each in fleet.all),
+        VALUE: end_s - begin_s,
+        "wasted_share": 1 - steps * STEP_S * WORKERS / up_s,
+        "workers_killed": sum(each.killed_s < end_s for each in fleet.all),
     }
 
 
-def measure(request: dict[str, Any], result: Path) -> None:
+def measure(request: Request, recorder: Recorder) -> None:
     """Exits without waiting for threads, which an unfinished or failed program leaves blocked."""
-    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
+    pin_to_cpus()
     try:
-        with started(request["system"], request["labelled"]) as cluster:
-            result.write_text(json.dumps(run(cluster, request)))
-    except Exception as error:
-        sys.excepthook(type(error), error, error.__traceback__)
+        with started(request.system, request.settings["labelled"]) as cluster:
+            if sample := run(cluster, request):
+                recorder.sample(sample)
+            else:
+                recorder.unfinished()
+    except Exception:
+        traceback.print_exc()
         os._exit(1)
     os._exit(0)
-
-
-if __name__ == "__main__":
-    sys.exit(keep(lambda: measure(json.loads(sys.argv[1]), Path(sys.argv[2]))))

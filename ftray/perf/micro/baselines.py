@@ -1,8 +1,7 @@
 """Baselines that need no installation, measured like ftray.
 
-Role: the standard library's process pools, with two processes, the same function, one by one and 1,000 in flight; and a
-plain copy into shared memory, which no store can beat. DBOS is the exception: it runs in an interpreter that the user
-names.
+Role: as `measures.py`. The standard library's process pools have two processes, and run the same function as ftray. A
+plain copy into shared memory is the rate that no store can beat.
 """
 
 from __future__ import annotations
@@ -10,12 +9,9 @@ from __future__ import annotations
 import mmap
 import multiprocessing
 import time
-from collections.abc import Callable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 
-from ftray.perf.micro import checkpoints, machines, nodes
-from ftray.perf.micro.broadcasts import copies
-from ftray.perf.micro.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
+from ftray.perf.micro import nodes
 from ftray.perf.micro.measures import IN_FLIGHT, PUT_BYTES, SETTLE_S, Samples, calls_of_executor, rates
 from ftray.perf.micro.remote import make_block, nothing
 
@@ -30,6 +26,10 @@ def executor_sync() -> Samples:
 def executor_in_flight(processes: int = PROCESSES) -> Samples:
     with ProcessPoolExecutor(processes) as pool:
         yield from calls_of_executor(pool)
+
+
+def executor_of_one() -> Samples:
+    return executor_in_flight(1)
 
 
 def pool_sync() -> Samples:
@@ -57,18 +57,3 @@ def copy_warm() -> Samples:
             started = time.perf_counter()
             mapped[:] = block.data
             yield PUT_BYTES / 1e9 / (time.perf_counter() - started)
-
-
-PEERS: Mapping[str, Mapping[str, Callable[[], Samples]]] = {
-    EXECUTOR: {
-        "tasks-sync": executor_sync,
-        "tasks-1000": executor_in_flight,
-        "executor-1": lambda: executor_in_flight(1),
-    },
-    POOL: {"tasks-sync": pool_sync, "tasks-1000": pool_in_flight},
-    MEMCPY: {"put-100mb": copy_warm},
-    SOCKET: {"nodes-transfer": nodes.bare_socket, "machines-transfer": machines.bare_socket},
-    checkpoints.DBOS: {"checkpoint-sync": checkpoints.dbos_steps},
-    COPIES: {"nodes-broadcast": copies},
-}
-"""Baseline -> benchmark name -> its equivalent measurement."""

@@ -17,7 +17,8 @@ from typing import Any
 
 import psutil
 
-CPUS = 2
+from ftray.perf.processes import CPUS
+
 POLL_S = 0.01
 NODE_MEMORY_BYTES = 8 << 30
 
@@ -35,9 +36,13 @@ def _written_by(processes: Iterable[psutil.Process]) -> int:
     return sum(process.io_counters().write_chars for process in processes)
 
 
-class System:
+class RunningSystem:
+    """A started system, as a program sees it."""
+
     api: Any = None
     """The module with Ray Core's API."""
+    cluster: Any = None
+    """The `Cluster`, if the system has several nodes."""
 
     def warm(self, modules: Sequence[str]) -> None:
         """Starts a worker for each CPU, and imports the modules there."""
@@ -49,25 +54,27 @@ class System:
         return nullcontext()
 
     def spilled_bytes(self) -> int | None:
-        """Since the start. None if it is unknown."""
+        """The bytes spilled since the start; None if that is unknown."""
         return None
 
 
-class Ftray(System):
+class Ftray(RunningSystem):
     def __init__(self) -> None:
         self.api = importlib.import_module("ftray")
 
     def as_dask_scheduler(self) -> AbstractContextManager[Any]:
         from ftray.util.dask import enable_dask_on_ftray
 
-        return enable_dask_on_ftray()
+        enabled: AbstractContextManager[Any] = enable_dask_on_ftray()
+        return enabled
 
     def spilled_bytes(self) -> int | None:
         from ftray.admin.state import ClusterState
         from ftray.util.state.api import connect
 
         with connect(None, 60) as connection:
-            return sum(node["store"]["spilled_bytes_total"] for node in ClusterState(connection).memory(1)["nodes"])
+            nodes = ClusterState(connection).memory(1)["nodes"]
+        return sum(int(node["store"]["spilled_bytes_total"]) for node in nodes)
 
 
 class FtrayNodes(Ftray):
@@ -81,7 +88,7 @@ class FtrayNodes(Ftray):
         return None  # A killed node takes its count with it.
 
 
-class Ray(System):
+class Ray(RunningSystem):
     def __init__(self) -> None:
         self.api = importlib.import_module("ray")
 
@@ -95,7 +102,7 @@ class Ray(System):
         return written
 
 
-class Dask(System):
+class Dask(RunningSystem):
     def __init__(self, client: Any) -> None:
         self._client = client
 
@@ -108,12 +115,12 @@ class Dask(System):
 
 
 @contextmanager
-def started(name: str, store_bytes: int, **session: Any) -> Iterator[System]:
-    """`name` is "ftray", "nodes" (a cluster of ftray), "ray" or "dask". `session` has arguments of `init`."""
+def started(name: str, store_bytes: int, **session: Any) -> Iterator[RunningSystem]:
+    """Starts "ftray", "nodes" (a cluster of ftray), "ray" or "dask". `session` has arguments of `init`."""
     if name == "dask":
         from distributed import Client, LocalCluster
 
-        # Its scheduler serves HTTP even without a dashboard.
+        # Dask's scheduler serves HTTP even without a dashboard.
         web = {"dashboard_address": "127.0.0.1:0", "scheduler_kwargs": {"dashboard": False}}
         with LocalCluster(n_workers=CPUS, threads_per_worker=1, processes=True, host="127.0.0.1", **web) as cluster:
             with Client(cluster) as client:
