@@ -103,7 +103,7 @@ class Execution:
             kept = KeptReferences(runtime, peers, keepers, state.actor_id)
             submitters = Submitters(function_table, submitter, actors, canceller, groups)
             return start_durable(
-                runtime, host, receiver, replies, objects, raylet, gcs, liveness, kept, submitters, spec, load
+                runtime, host, receiver, replies, objects, raylet, gcs, liveness, peers, kept, submitters, spec, load
             )
 
         def return_task(reason: str) -> NoReturn:

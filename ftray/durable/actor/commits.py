@@ -7,8 +7,10 @@ acknowledgement sends its replies and the next commit, so a long call delays nei
 Rules:
 - A reply waits for a commit that begins after its call, also a stored reply and that of a call that changed nothing.
   The replicas refuse a replaced incarnation, so no reply is stale.
-- A commit that is held leases the state for `LEASE_S` from when it was sent. A read-only call needs no commit during
-  the lease, because the next incarnation waits that long after its fence before it runs a call.
+- A finished commit leases the state for `LEASE_S` from when it was sent. A read-only call needs no commit during the
+  lease, because the next incarnation waits `LEASE_WAIT_S` after its fence before it runs a call. The lease ends as soon
+  as either the monotonic or the wall clock says so: the first stops while the machine is suspended, and the second can
+  be set back. An expired lease only costs a read a commit.
 - A reference is kept for the actor before a record names it, and released after a record without it is held.
 - Methods run under the runtime's lock unless noted.
 """
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 from ftray import system
@@ -36,7 +39,7 @@ from ftray.worker.runtime.waiting import Waiter, block
 RECHECK_S = 0.05
 LEASE_S = 0.008
 LEASE_WAIT_S = 0.01
-"""What the next incarnation waits. The difference allows for clocks that run at different rates."""
+"""How long the next incarnation waits. The difference allows for a clock that runs a fifth slower than another."""
 
 
 class Committer:
@@ -63,8 +66,10 @@ class Committer:
         self._commit_callbacks: list[Callable[[], None]] = []
         self._due = False
         """Whether another commit must follow the one in flight."""
-        self._sent_s = 0.0
-        self._leased_until_s = 0.0
+        self._sent_at = (-inf, -inf)
+        """The monotonic time and the wall time at which the latest commit was sent."""
+        self._leased_at = (-inf, -inf)
+        """The same times of the latest commit that has finished."""
         self._waiter: Waiter | None = None
         self.registering: list[Any] = []
         """The attempts that have ended, and whose remaining references are not yet registered with their owners."""
@@ -112,7 +117,12 @@ class Committer:
     def answer_read(self, call: Call) -> None:
         """Answers the running call, which has changed nothing and has no references, without storing its reply."""
         calls = self._calls
-        if not calls.is_committing and system.monotonic() < self._leased_until_s:
+        monotonic_s, wall_s = self._leased_at
+        if (
+            not calls.is_committing
+            and system.monotonic() - monotonic_s < LEASE_S
+            and system.wall_time() - wall_s < LEASE_S
+        ):
             calls.drop(call)
             self._answer(call)
         else:
@@ -138,7 +148,7 @@ class Committer:
         self._due = self._calls.is_committing
         if not self._due:
             self._calls.begin_commit()
-            self._sent_s = system.monotonic()
+            self._sent_at = system.monotonic(), system.wall_time()
             dropped, self._dropped = self._dropped, []
             callbacks, self._commit_callbacks = self._commit_callbacks, []
             record = self._log.take_record(STATE_BYTES_MAX + self._log.tables_bytes - self._replicated.size_bytes)
@@ -156,7 +166,7 @@ class Committer:
         for callback in callbacks:
             callback()
         calls = self._calls.end_commit()
-        self._leased_until_s = self._sent_s + LEASE_S
+        self._leased_at = self._sent_at
         for call in calls:
             self._answer(call)
             if call.refs and not call.caller:

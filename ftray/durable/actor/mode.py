@@ -30,17 +30,18 @@ from ftray.durable.actor.callers import STALE, Callers
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call, OutcomePacker
-from ftray.durable.actor.resends import AwaitedResends
+from ftray.durable.actor.resends import LOST_WITH_CALLER, AwaitedResends, unavailable
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import Stager
 from ftray.durable.log.blocked import Block
 from ftray.durable.log.call_states import BLOCKED
 from ftray.durable.log.call_table import RUN, Admission, CallTable
 from ftray.durable.log.records import Reply
-from ftray.exceptions import ActorUnavailableError, FtrayError, SerializationError, WorkerCrashedError
+from ftray.exceptions import FtrayError, SerializationError, WorkerCrashedError
 from ftray.ids import NO_CALLER, CallKey
 from ftray.serialization.codec import serialize
 from ftray.serialization.errors import error_payload
+from ftray.tasks.records import TaskRecord
 from ftray.wire.durable_calls import RECEIVED, RESUME, ROLLBACK_FAILED
 from ftray.wire.messages import ActorCreation, PushActorTask, decode
 from ftray.wire.reactor import Link
@@ -61,14 +62,12 @@ SETTLE_S = 0.002
 """How long an idle main thread reads a state replica's acknowledgement itself, before it leaves that to the loop."""
 BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR = 0.02, 10
 """The pause between two snapshots for background tasks: at least so long, and so many times as long as the last."""
-EXIT_WAIT_S, MOVE_WAIT_S = 10.0, 1.0
-"""How long an actor waits for its unfinished calls before it ends, or moves to another node."""
+EXIT_WAIT_S = 10.0
+"""How long an actor that ends waits for its unfinished calls. Without a limit, it would wait forever for a callee that
+is parked, or that waits for this actor."""
+MOVE_WAIT_S = 1.0
+"""How long an actor that moves to another node waits for its unfinished calls, while its own callers wait for it."""
 NONE = serialize(None).to_bytes()
-
-
-def lost_reply(spec: ActorCreation) -> Reply:
-    why = "the reply to a call was lost with its caller, and repeating the call could apply it twice"
-    return Reply(error=error_payload(ActorUnavailableError(why, spec.task_id, spec.class_name)))
 
 
 class DurableMode:
@@ -255,7 +254,7 @@ class DurableMode:
             with self._runtime.lock:
                 self._resends.add(call)
         elif admission is Admission.REFUSE:
-            self.calls.skip(call, lost_reply(self._spec))
+            self.calls.skip(call, unavailable(self._spec, LOST_WITH_CALLER))
         else:
             self._run_alone(call)
 
@@ -487,18 +486,33 @@ class DurableMode:
         outbox = self._outbox
         commits = self._commits
         commits.settle()
-        names = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
+        unfinished = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
         if outbox.logic.ended:
             self._stager.save_unchanged()
             commits.settle()
-        if names and not self._is_moving:
+        if self._is_moving:
+            self._warn_of_repeated([task for task in unfinished if _may_run_only_once(task)])
+        elif unfinished:
             log.warning(
-                "the durable actor %s ends, although %d of its calls have not ended within %.0f s, such as one of %s. "
-                "They may be lost. Keep its handle, or wait for them before it exits",
+                "the durable actor %s is ending, and has waited the limit of %.0f s for its unfinished calls. %d are "
+                "left, such as a call of %s, and may be lost. Keep the actor's handle until they have ended, or let a "
+                "method wait for them",
                 self._spec.class_name,
-                len(names),
                 EXIT_WAIT_S,
-                names[0],
+                len(unfinished),
+                unfinished[0].function.name,
+            )
+
+    def _warn_of_repeated(self, tasks: list[TaskRecord]) -> None:
+        if tasks:
+            log.warning(
+                "the durable actor %s is moving to another process, and has waited the limit of %.0f s for its "
+                "unfinished calls. %d that allow no retry are left, such as a call of %s. They are sent again, and may "
+                "take effect twice. Make them idempotent, or make the callee a durable actor",
+                self._spec.class_name,
+                MOVE_WAIT_S,
+                len(tasks),
+                tasks[0].function.name,
             )
 
     def running(self) -> Iterable[bytes]:
@@ -520,3 +534,8 @@ class DurableMode:
         if found is not None:
             self._host.reply_cancelled(*found)
         return found is not None or task_id in self.running()
+
+
+def _may_run_only_once(task: TaskRecord) -> bool:
+    """Whether a second run is harmful as far as ftray knows: nothing deduplicates it, and no retry was allowed."""
+    return not (task.key or task.has_node_retry)

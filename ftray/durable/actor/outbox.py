@@ -23,12 +23,12 @@ from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.log.call_states import SKIPPED
 from ftray.durable.log.call_table import CallTable
-from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Phase, Plan, Step
+from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Forecast, Outgoing, OutgoingCalls, Phase, Plan, Step
 from ftray.durable.log.records import BegunCall, EarlyCall, OutgoingCall
 from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
 from ftray.tasks.records import TaskRecord
-from ftray.tasks.states import DEFERRED
+from ftray.tasks.states import DEFERRED, ENDED
 from ftray.wire.messages import PeerHello, Ref, encode
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef
@@ -123,6 +123,9 @@ class Outbox:
 
     def keys_for(self, actor_id: bytes) -> Iterable[bytes]:
         return self.logic.keys_for(actor_id)
+
+    def forecast(self, keys: Iterable[bytes]) -> list[Forecast]:
+        return self.logic.forecast(keys, lambda item: item.task.state is not ENDED)
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
@@ -347,15 +350,15 @@ class Outbox:
     def cancel(self, task_id: bytes) -> None:
         self._canceller.cancel_task(task_id, False, False)
 
-    def wait_for_unfinished(self, timeout_s: float) -> list[str]:
-        """Before the actor exits. Returns the names of the calls that have not ended in time. Not under the lock."""
+    def wait_for_unfinished(self, timeout_s: float) -> list[TaskRecord]:
+        """Waits before the actor exits, and returns the calls that have not ended in time. Not under the lock."""
         deadline_s = system.monotonic() + timeout_s
         while True:
             with self._runtime.lock:
                 calls = [x for x in self.logic.calls.values() if x.repeatable and x.actor_id != self.actor_id]
-                names = [x.item.task.function.name for x in calls if not x.ended]
-            if not names or system.monotonic() >= deadline_s:
-                return names
+                unfinished = [x.item.task for x in calls if not x.ended]
+            if not unfinished or system.monotonic() >= deadline_s:
+                return unfinished
             self._objects.block(Waiter(1), EXIT_POLL_S)
 
     # --- after a commit ----------------------------------------------------------------------------------------------
@@ -407,11 +410,13 @@ class Outbox:
         log.warning(
             "a method of the durable actor %s was cut off or rolled back after it had sent a call of %s%s, and has not "
             "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
-            "for a durable actor must make the same calls in each attempt, also those whose results it passes on: take "
-            "times and random numbers as arguments, or derive them from get_call_id()",
+            "for a result, or runs for more than %.0f s after such a call, must make the same calls in each attempt, "
+            "also those whose results it passes on. Take times and random numbers as arguments, or derive them from "
+            "get_call_id()",
             self._class_name,
             calls[0].name,
             more,
+            HOLD_S,
         )
 
 

@@ -14,6 +14,7 @@ The log lists the former ids of both, so a state that still has one is read corr
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -41,8 +42,11 @@ from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
+log = logging.getLogger("ftray.durable")
+
 OWNER_WAIT_S = 1.0
-"""An owner that is slower only costs its objects their ids."""
+"""How long the owners of the log's objects may take to answer. An owner on a silent node would otherwise delay the
+restart until that node is declared dead. After this time its saved values get new ids, and its tasks run again."""
 POLL_S = 0.002
 
 
@@ -121,7 +125,14 @@ class Restorer:
         runtime = self._runtime
         entries = [runtime.entries[ref.binary()] for ref in refs]
         deadline_s = system.monotonic() + OWNER_WAIT_S
-        while any(entry.registration == REGISTERING for entry in entries) and system.monotonic() < deadline_s:
+        while any(entry.registration == REGISTERING for entry in entries):
+            if system.monotonic() >= deadline_s:
+                log.warning(
+                    "a restarting durable actor has waited the limit of %.0f s for the owners of its objects. It goes "
+                    "on with the values that it has saved, under new ids, and submits its unfinished tasks again",
+                    OWNER_WAIT_S,
+                )
+                return
             block(runtime.reactor, Waiter(1), POLL_S)
 
     def _has_owner(self, ref: ObjectRef[Any]) -> bool:

@@ -17,12 +17,11 @@ from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
+from ftray.durable.actor.resends import unavailable
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.log.call_table import CallTable
-from ftray.durable.log.records import Reply, size_of_call
+from ftray.durable.log.records import size_of_call
 from ftray.durable.pickling.actor_state import StateCodec
-from ftray.exceptions import ActorUnavailableError
-from ftray.serialization.errors import error_payload
 from ftray.wire.durable_calls import RESUME
 from ftray.wire.messages import ActorCreation
 from ftray.worker.execution.receiver import TaskReceiver
@@ -176,6 +175,6 @@ class Stager:
         """A durable caller sends no receipt while its method runs, and that may wait for this actor. Its older replies
         have been sent, so they give way to an error, which still keeps their calls from running twice."""
         why = "the call has had its effect, but its result was dropped to make room before its caller was restarted"
-        error = Reply(error=error_payload(ActorUnavailableError(why, self._spec.task_id, self._spec.class_name)))
+        error = unavailable(self._spec, why)
         with self._runtime.lock:
             self._calls.evict_replies(error)

@@ -14,13 +14,13 @@ from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
 from ftray.durable.actor.early_arguments import EarlyArguments
 from ftray.durable.actor.large_results import LargeResults
-from ftray.durable.actor.mode import DurableMode, lost_reply
+from ftray.durable.actor.mode import DurableMode
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call, OutcomePacker
 from ftray.durable.actor.reads import read_only_methods
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.replicated_state import ReplicatedState
-from ftray.durable.actor.resends import AwaitedResends
+from ftray.durable.actor.resends import AwaitedResends, serve_forecasts
 from ftray.durable.actor.restoring import Restorer, renaming_loader
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import CONTENT_BYTES_MAX, Stager
@@ -37,6 +37,7 @@ from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
@@ -65,6 +66,7 @@ def start_durable(
     raylet: RayletClient,
     gcs: GcsAccess,
     liveness: Liveness,
+    peers: Peers,
     kept: KeptReferences,
     submitters: Submitters,
     spec: ActorCreation,
@@ -110,7 +112,7 @@ def start_durable(
     )
     large = LargeResults(runtime, objects, raylet, callers)
     stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large)
-    resends = AwaitedResends(runtime, receiver, gcs, calls, commits, lost_reply(spec))
+    resends = AwaitedResends(runtime, spec, receiver, gcs, peers, calls, commits, outbox)
     mode = DurableMode(runtime, host, spec, receiver, calls, packer, runner, commits, callers, outbox, stager, resends)
     outbox.kill_uncommitted_children()
     if not log.state:
@@ -120,6 +122,7 @@ def start_durable(
         stager.save(snapshot=True)
         state.stateless = False
         commits.settle()
+        serve_forecasts(peers, outbox, commits)
         return mode
     _adopt_replies(runtime, objects, log, commits)
     restorer = Restorer(runtime, objects, log, outbox, references, kept, functions, tasks, actors, groups, renamed)
@@ -129,6 +132,7 @@ def start_durable(
         stager.save(snapshot=True)
     else:
         stager.save_unchanged()
+    serve_forecasts(peers, outbox, commits)
     system.sleep(max(0.0, unleased_s - system.monotonic()))
     return mode
 

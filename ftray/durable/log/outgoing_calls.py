@@ -54,6 +54,16 @@ TRANSITIONS: Final = {
 }
 
 
+class Forecast(enum.IntEnum):
+    """Whether an incarnation will send the call with some key. The numbers travel in the answer to `WillResend`."""
+
+    NEVER = 0
+    POSSIBLE = 1
+    """The call has left early, and the repeated method may make it again."""
+    CERTAIN = 2
+    """The call is unfinished, and is sent unless it is cancelled or an argument fails."""
+
+
 class Outgoing(Generic[T]):
     """One call or task. `item` is the shell's."""
 
@@ -143,6 +153,12 @@ class OutgoingCalls(Generic[T]):
 
     def keys_for(self, actor_id: bytes) -> Iterable[bytes]:
         return self._keys.get(actor_id, ())
+
+    def forecast(self, keys: Iterable[bytes], is_pending: Callable[[T], bool]) -> list[Forecast]:
+        """Says for each key whether its call will be sent. `is_pending` tells whether a call still lacks its result."""
+        forecasts = dict.fromkeys(self._log.early.items, Forecast.POSSIBLE)
+        forecasts.update((call.key, Forecast.CERTAIN) for call in self.calls.values() if is_pending(call.item))
+        return [forecasts.get(key, Forecast.NEVER) for key in keys]
 
     def on_finished(self, actor_id: bytes, key: bytes) -> None:
         """No incarnation will send this key again."""

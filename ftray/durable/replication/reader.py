@@ -5,6 +5,10 @@ the newest copy. One replica is enough, because a commit is acknowledged only on
 
 Rule: the reader gives up only if each replica is dead or has said that it has no readable copy, and the record is still
 the same afterwards. Otherwise it waits.
+
+A replica that has run since the record was written has every acknowledged commit, so the reader gives the others only
+`OTHERS_MS` more. A copy that a restarted head has read from its file could be an old one that someone has put back. So
+if there are only such copies, the reader waits until every link has answered or failed.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from ftray.wire.messages import Message
 from ftray.wire.state_replica_messages import PeekState, ReadState, ReplicaHello, StateFound, StatePart
 
 OTHERS_MS = 50.0
-"""How long other replicas may take after the first. They matter if someone has put an old file back."""
+"""How long the reader waits for other replicas, which may be nearer, once one has a copy that is certainly current."""
 PAUSE_MS = Backoff(20.0, 500.0)
 
 
@@ -100,7 +104,9 @@ class StateReader(c.StateClient[Phase]):
         if self.phase is Phase.WAITING:
             self._read_record()
         elif self._awaits_others:
-            self._choose_source()
+            self._awaits_others = False
+            if self._has_live_copy():
+                self._choose_source()
 
     # --- the record --------------------------------------------------------------------------------------------------
 
@@ -173,6 +179,11 @@ class StateReader(c.StateClient[Phase]):
     def _current(self) -> list[ReplicaLink]:
         return [link for link, x in self._answers.items() if is_current(x.copy_id, (x.rank, x.serial), self._replicas)]
 
+    def _has_live_copy(self) -> bool:
+        """Whether a current copy is on a node that the record names. A restarted node has another id."""
+        node_ids = {member.node_id for member in self._replicas.members}
+        return any(link.hello is not None and link.hello.node_id in node_ids for link in self._current())
+
     def _review_answers(self) -> None:
         if self.phase is not Phase.ASKING:
             return
@@ -185,7 +196,7 @@ class StateReader(c.StateClient[Phase]):
             for link in self._links:
                 self._close(link)
             self.effects.append(c.ReadNode(self._replicas.members[0].node_id))
-        elif self._current() and not self._awaits_others:
+        elif self._has_live_copy() and not self._awaits_others:
             self._awaits_others = True
             self.effects.append(c.SetTimer(OTHERS_MS))
 
@@ -230,19 +241,26 @@ class StateReader(c.StateClient[Phase]):
             self._read_record()
 
     def _fate(self, member: Member, is_alive: bool) -> tuple[bool, str]:
+        """Whether the member's copy is gone for good, and the words that say what became of it."""
         answers = [(link.hello, found) for link, found in self._answers.items() if link.hello is not None]
         problem = next((found.problem for _, found in answers if found.problem), "")
         own = [found for hello, found in answers if hello.node_id == member.node_id]
-        if not own and member.on_disk and not is_alive:  # It may have been restarted, and have another id.
+        if not own and member.on_disk and not is_alive:  # The head may have been restarted, and have another id.
             own = [found for hello, found in answers if hello.address == member.address and hello.has_disk]
-            awaited = [member.address] if member.address in self.heads else self.heads
-            if not own and (silent := [each for each in awaited if each in self._silent]):
-                return False, f"had it on disk, but {silent[0].removeprefix('tcp:')}: {self._silent[silent[0]]}"
+            if not own and (silence := self._silent_head(member)):
+                return False, f"had it on disk, but {silence}"
         if own:
             return True, f"has no current copy: {own[0].problem}" if own[0].problem else "has no current copy"
         if is_alive:
             return False, f"has it, but {self._silent.get(self._address(member), 'another node is at its address')}"
         return True, f"is dead, and {problem}" if problem and member.on_disk else "is dead"
+
+    def _silent_head(self, member: Member) -> str:
+        """Names a head that may have this member's file and has not answered, with the reason. Empty if none."""
+        for address in [member.address] if member.address in self.heads else self.heads:
+            if address in self._silent:
+                return f"{address.removeprefix('tcp:')}: {self._silent[address]}"
+        return ""
 
     def _wait(self, why: str, now_ms: float) -> None:
         self._enter(Phase.WAITING)
