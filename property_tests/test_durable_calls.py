@@ -27,7 +27,8 @@ WORKER = b"worker"
 DURABLE = b"durable actor"
 
 picks = st.integers(0, 7)
-endings = st.sampled_from(["commit", "commit", "stage", "batch", "batch"])
+endings = st.sampled_from(["commit", "stage", "batch", "roll back"])
+"""What follows a delivery: its commit is acknowledged or only sent, its batch stays open, or cannot be saved."""
 
 
 @dataclass(eq=False)
@@ -111,6 +112,8 @@ class Calls(RuleBasedStateMachine):
             self.run(delivery)
         for blocked in self.table.blocked.oldest():
             self.run(next(each for each in self.deliveries if each.call is blocked))
+        if ending == "roll back" and self.having("RAN"):
+            self.roll_back()
         if ending != "batch":
             self.stage()
         if ending == "commit":
@@ -163,6 +166,21 @@ class Calls(RuleBasedStateMachine):
         for delivery in batch:
             self.move(delivery, "STAGED")
         self.commit()
+
+    def roll_back(self):
+        undone = self.having("RAN")
+        assert self.table.roll_back() == [each.call for each in undone]
+        self.state = pickle.loads(self.log.state) if self.log.state else []
+        for delivery in undone:
+            self.move(delivery, "ROLLED_BACK")
+        self.table_matches_the_model()
+        for delivery in undone:
+            delivery.call.refs = None
+            if len(undone) == 1:
+                self.skip(delivery, ERROR)
+            else:
+                self.run(delivery)
+            self.stage()
 
     def commit(self):
         if self.in_flight is None:
@@ -222,6 +240,21 @@ class Calls(RuleBasedStateMachine):
                 PushActorTask(first.task_id, b"actor", first.method, 1, 1, rerun=True, key=first.key), b"", ending
             )
 
+    @rule(caller=st.sampled_from([WORKER, DURABLE]), ending=endings)
+    def caller_crashes_before_its_call_arrives(self, caller, ending):
+        """Its successor asks for the reply. Then a durable caller sends the call again, or another call arrives."""
+        self.count += 1
+        task_id = b"%16d" % self.count
+        key = task_id if caller == DURABLE else b""
+        self.stage()
+        self.deliver(PushActorTask(task_id, b"actor", "write", 1, 1, rerun=True, key=key), b"", "batch")
+        if key:
+            message = PushActorTask(task_id, b"actor", "write", 1, key=key)
+            self.open_calls[key] = message, caller
+            self.deliver(message, caller, ending)
+        else:
+            self.new_call("write", DURABLE, ending)
+
     @precondition(lambda self: self.received.keys() & self.open_calls.keys())
     @rule(pick=picks)
     def acknowledge_reply(self, pick):
@@ -273,23 +306,6 @@ class Calls(RuleBasedStateMachine):
                 assert self.received.setdefault(delivery.key, delivery.reply) == delivery.reply
         if self.having("STAGED"):
             self.commit()
-
-    @precondition(lambda self: self.having("RAN"))
-    @rule()
-    def state_cannot_be_saved(self):
-        undone = self.having("RAN")
-        assert self.table.roll_back() == [each.call for each in undone]
-        self.state = pickle.loads(self.log.state) if self.log.state else []
-        for delivery in undone:
-            self.move(delivery, "ROLLED_BACK")
-        self.table_matches_the_model()
-        for delivery in undone:
-            delivery.call.refs = None
-            if len(undone) == 1:
-                self.skip(delivery, ERROR)
-            else:
-                self.run(delivery)
-            self.stage()
 
     @precondition(lambda self: self.having("RAN"))
     @rule()

@@ -21,7 +21,8 @@ EPOCH_SHIFT = 32
 RECEIVED = "__ftray_received__"
 """The ids are of calls whose replies have arrived."""
 ROLLBACK_FAILED = "its state could not be rolled back"
-"""Begins the reason with which a durable actor's worker then exits. Its raylet reports that as a failed load."""
+"""The start of the reason with which a durable actor's worker exits if it cannot rebuild its instance. Its raylet
+reports that as a failed load."""
 _KEY = re.compile(b".{1,%d}" % TASK_ID_BYTES, re.DOTALL)
 
 

@@ -1,1 +1,1 @@
-"""Runs a durable actor: its calls are answered only once their effect on its state is held outside its process."""
+"""Runs a durable actor, which answers a call only once the call's effect on its state is committed to the replicas."""

@@ -6,7 +6,7 @@ Rules:
 - Only a caller's newest channel is served. An older one may still hold a copy of a call whose reply has since been
   acknowledged and dropped.
 - A closed channel is served until its calls have run. Only then may its caller's replies be dropped.
-- A caller that has replies but no channel is asked after, less and less often, until it returns or is dead.
+- A caller that has replies but no channel is checked, less and less often, until it returns or is dead.
 - A caller that is durable itself is known by its actor id, and is dead when that actor is.
 """
 
@@ -51,7 +51,8 @@ class Callers:
         """Channels that have closed. Any thread appends."""
         self._with_store: set[CallerId] = set()
         self._absent = dict.fromkeys(log.callers, 0.0)
-        """For a durable caller without replies: when to ask next whether it is dead."""
+        """For each caller without a channel: when to ask next whether it is dead, if it is durable and has no
+        replies."""
         self._dead_actors: set[CallerId] = set()
         """Absent callers that the GCS has reported. Any thread adds, under the lock."""
         self._pause_s = CHECK_S.first

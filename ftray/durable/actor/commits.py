@@ -11,7 +11,7 @@ Rules:
   lease, because the next incarnation waits `LEASE_WAIT_S` after its fence before it runs a call. The lease ends as soon
   as either the monotonic or the wall clock says so: the first stops while the machine is suspended, and the second can
   be set back. An expired lease only costs a read a commit.
-- A reference is kept for the actor before a record names it, and released after a record without it is held.
+- A reference is kept for the actor before a record names it, and released once a record without it is committed.
 - Methods run under the runtime's lock unless noted.
 """
 
@@ -77,7 +77,7 @@ class Committer:
     # --- references --------------------------------------------------------------------------------------------------
 
     def end_task(self, call: Call) -> None:
-        """Ends a call that had references in its arguments. `keep` waits until those still held are registered."""
+        """Ends a call that had references in its arguments. `keep` waits until the remaining ones are registered."""
         token = call.message.task_id, call.message.attempt
         self._runtime.process_releases()
         if not self._runtime.table.end_task(token) and token not in self.registering:
@@ -111,7 +111,7 @@ class Committer:
     # --- staging -----------------------------------------------------------------------------------------------------
 
     def on_committed(self, callback: Callable[[], None]) -> None:
-        """Calls back when the next commit is held, before its replies are sent."""
+        """Calls back when the next commit has finished, before its replies are sent."""
         self._commit_callbacks.append(callback)
 
     def answer_read(self, call: Call) -> None:
@@ -210,7 +210,7 @@ class Committer:
     # --- waiting, in the main thread and not under the lock ----------------------------------------------------------
 
     def settle(self, timeout_s: float | None = None) -> None:
-        """Waits until all that is staged is held and answered, or for one turn of at most `timeout_s`."""
+        """Waits until all that is staged is committed and answered, or for one turn of at most `timeout_s`."""
         if timeout_s is None:
             self.wait_until(self._is_settled)
         else:

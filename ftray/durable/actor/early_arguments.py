@@ -28,7 +28,7 @@ class EarlyArguments:
         self._reviews: list[tuple[PeerHello, list[bytes]]] = []
 
     def keep(self, refs_by_call: dict[bytes, list[ObjectRef[Any]]], send: Callable[[], None]) -> None:
-        """Calls `send` when the next commit is held, and the objects would survive this process."""
+        """Calls `send` when the next commit has finished, and the objects would survive this process."""
         self._refs.update(refs_by_call)
         self._kept.add([ref for refs in refs_by_call.values() for ref in refs])
         self._commits.on_committed(lambda: self._kept.when_confirmed(send))

@@ -41,7 +41,7 @@ class PausedLoop(Protocol):
 
 
 def paused_loop(library: str, calls_fd: int) -> PausedLoop:
-    """`calls_fd` is readable when the main thread has something to do."""
+    """Creates the event loop of this library. `calls_fd` is readable when the main thread has something to do."""
     return TrioLoop(calls_fd) if library == "trio" else AsyncioLoop(calls_fd)
 
 
@@ -61,8 +61,8 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
 
 
 class _IdleSelector(selectors.EpollSelector):
-    """asyncio tells only its selector when it next has work. While `idle`, this one also waits for calls, and makes
-    the iteration the last one."""
+    """A selector that lets an idle loop return to the main thread. asyncio tells only its selector when it next has
+    work. While `idle`, this one also waits for calls, and makes the iteration the last one."""
 
     def __init__(self, calls_fd: int, stop_loop: Callable[[], None]) -> None:
         super().__init__()
@@ -87,7 +87,7 @@ class _IdleSelector(selectors.EpollSelector):
 
 class AsyncioLoop:
     may_have_work = True
-    """A timer or another thread may give it work without any task."""
+    """An asyncio loop may always have work, because a timer or another thread needs no task to give it some."""
 
     def __init__(self, calls_fd: int) -> None:
         import asyncio  # slow to import
@@ -185,7 +185,8 @@ class TrioLoop:
     async def _serve(self) -> None:
         import trio
 
-        self._root, own_tasks = trio.lowlevel.current_task(), trio.lowlevel.current_statistics().tasks_living
+        self._root = trio.lowlevel.current_task()
+        own_tasks = trio.lowlevel.current_statistics().tasks_living
         while self._loop_turn.acquire() and self._job is not None:
             (awaitable, context), self._job = self._job, None
             current_task.set(context)
@@ -209,7 +210,7 @@ class TrioLoop:
                 self._idle = None
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """As trio's instrument."""
+        """Notes that a background task has run. trio calls this method, because the loop is its instrument."""
         if task is not self._root:
             self._had_work = True
             if self._idle is not None:

@@ -48,9 +48,9 @@ class _Call(Struct, eq=False):
     input_count: int
     sources: list[Source]
     candidates: list[bytes] = []
-    """While it is open: the keys of the earlier calls that it may repeat."""
+    """The keys of the earlier calls that this call may repeat. Empty unless the call is open."""
     send: Callable[[], None] | None = None
-    """Set while it is being examined."""
+    """The function that sends the call. It is set while the call is being examined."""
 
     @property
     def callee(self) -> tuple[bytes, str]:
@@ -65,7 +65,8 @@ class _Call(Struct, eq=False):
 
 
 class CallMatcher:
-    """`renamed` maps the ids of objects in earlier incarnations to those in this one."""
+    """Gives the calls of a repeated method the keys of its earlier run. `renamed` maps the ids of objects in earlier
+    incarnations to those in this one."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class CallMatcher:
         self.calls: dict[bytes, _Call] = {}
         """The uncommitted calls that have references in their arguments, by task id."""
         self.to_examine: set[bytes] = set()
-        """The early calls that need `examine` once their first commit is held."""
+        """The early calls that need `examine` once their first commit has finished."""
         self._open: Counter[tuple[bytes, str]] = Counter()
         self._displaced: set[tuple[bytes | str, ...]] = set()
         """The callee and the values of earlier calls whose keys went to calls with other values."""
@@ -95,10 +96,10 @@ class CallMatcher:
 
     def match(self, task: TaskRecord, payload: bytes) -> None:
         """Gives a new call the key of the same earlier one, or notes those that it may turn out to repeat."""
-        holds = task.pinned_ids[:-1]  # not the handle
-        call = _Call(task, payload, len(holds), self._origins.sources_of(holds))
+        input_ids = task.pinned_ids[:-1]  # not the handle
+        call = _Call(task, payload, len(input_ids), self._origins.sources_of(input_ids))
         candidates = self._claim_or_list(call) if self._logic.earlier else []
-        if holds:
+        if input_ids:
             with self._runtime.lock:
                 call.candidates = candidates
                 self.calls[task.task_id] = call
@@ -229,7 +230,7 @@ class CallMatcher:
         return early
 
     def examine(self, task_id: bytes, send: Callable[[], None]) -> None:
-        """Calls `send` when a held commit has the call's values and its final key."""
+        """Calls `send` when a finished commit has the call's values and its final key."""
         self.to_examine.remove(task_id)
         if (call := self.calls.get(task_id)) is None:
             self._commits.on_committed(send)

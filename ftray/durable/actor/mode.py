@@ -15,7 +15,7 @@ Rules:
 - What background tasks change is staged before any reply, with any call that they make, and otherwise at a pace that
   leaves the actor most of its time.
 
-Rejected: concurrent calls (the state is consistent only while none runs, so one blocked call would hold back every
+Rejected: concurrent calls (the state is consistent only while none runs, so one blocked call would delay every
 reply); blaming the oldest call in flight for a crash (several callers each have one).
 """
 
@@ -60,8 +60,10 @@ LARGE_STATE_BYTES = 32 << 10
 CRASHES_MAX = 3
 SETTLE_S = 0.002
 """How long an idle main thread reads a state replica's acknowledgement itself, before it leaves that to the loop."""
-BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR = 0.02, 10
-"""The pause between two snapshots for background tasks: at least so long, and so many times as long as the last."""
+BACKGROUND_PAUSE_S = 0.02
+"""The shortest pause between two snapshots for background tasks."""
+BACKGROUND_PAUSE_FACTOR = 10
+"""That pause is also this many times as long as the last snapshot took."""
 EXIT_WAIT_S = 10.0
 """How long an actor that ends waits for its unfinished calls. Without a limit, it would wait forever for a callee that
 is parked, or that waits for this actor."""
@@ -304,7 +306,7 @@ class DurableMode:
         calls.on_returned(call, sum(value.size for value in call.large.values()) if call.large else 0)
         if type(call.reply) is Reply:
             self._exit_if_asked(call)
-        if call.large or self._outbox.logic.held:  # a later call that waits would make these calls leave early
+        if call.large or self._outbox.logic.withheld:  # a later call that waits would make these calls leave early
             self._outbox.on_returned()
             self.stage()
 
@@ -439,7 +441,9 @@ class DurableMode:
                 self._runner.logged = None
                 if not self._warned:
                     self._warned = True
-                    log.warning("what a background task has changed is not saved: %s", error)
+                    log.warning(
+                        "a crash would lose what a background task of this durable actor has changed, because %s", error
+                    )
             now_s = system.monotonic()
             self._background_at_s = now_s + max(BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR * (now_s - started_s))
 
@@ -482,7 +486,8 @@ class DurableMode:
             self._wait_for_outgoing()
 
     def _wait_for_outgoing(self) -> None:
-        """The unfinished calls of an actor that ends are lost with it. Those of one that moves would run again."""
+        """Waits a limited time for the calls that the actor has made. The unfinished calls of an actor that ends are
+        lost with it. Those of one that moves would run again."""
         outbox = self._outbox
         commits = self._commits
         commits.settle()

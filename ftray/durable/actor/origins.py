@@ -25,7 +25,7 @@ from ftray.durable.actor.replay import DIGEST_BYTES, digest_of
 from ftray.durable.log.outgoing_calls import CALL_BYTES
 from ftray.durable.log.records import Source, SourceKind
 from ftray.exceptions import FtrayError
-from ftray.ids import PUT_INDEX, TASK_ID_BYTES, children_prefix, creator_of_group, group_among, return_ids
+from ftray.ids import PUT_INDEX, TASK_ID_BYTES, children_prefix, creator_of_group, group_among, return_ids, task_id_of
 from ftray.ownership.objects import location_of
 from ftray.serialization.by_value import set_class_state
 from ftray.serialization.codec import deserialize
@@ -50,7 +50,7 @@ KNOWN_MIN = 100_000
 class _Submission(NamedTuple):
     task: TaskRecord
     payload: bytes
-    holds: tuple[bytes, ...]
+    pinned_ids: tuple[bytes, ...]
     puts: list[ObjectRef[Any]]
     actor_options: ActorOptions | None
 
@@ -74,7 +74,7 @@ class _Run:
         self.queue: deque[_Submission | _Returned] = deque()
         self.queued_bytes = 0
         self.names: dict[bytes, _Names] = {}
-        """By task id."""
+        """The origin and family of each submission, by task id."""
         self.task_ids: dict[bytes, bytes] = {}
         """The latest task of each origin."""
         self.ordinals: Counter[tuple[bytes, bytes]] = Counter()
@@ -82,8 +82,9 @@ class _Run:
 
 
 class Origins:
-    """`committed` has the objects that the log names, and `actors` the ids of the actors that are known here.
-    `renamed` maps the ids of objects in earlier incarnations to those in this one."""
+    """Computes the origins and families of the objects that the running methods have made. `committed` has the objects
+    that the log names, and `actors` the ids of the actors that are known here. `renamed` maps the ids of objects in
+    earlier incarnations to those in this one."""
 
     def __init__(
         self,
@@ -99,10 +100,10 @@ class Origins:
         self._actors = actors
         self._renamed = renamed
         self._former: dict[bytes, bytes] | None = None
-        """While the methods of the previous incarnation are repeated: the ids that objects had there."""
+        """The id that each object had in the previous incarnation, while that incarnation's methods are repeated."""
         self._variants: OrderedDict[bytes, tuple[bytes, bool]] = OrderedDict()
-        """By function id: what tells it from others of its name, and whether its calls have a checkpoint ticket. The
-        id and the ticket differ between incarnations."""
+        """By function id: a digest that tells the function from others of its name, and whether its calls have a
+        checkpoint ticket. The id and the ticket differ between incarnations."""
         self._run = _Run()
         self._hashing = system.RLock()
         self._read_put = lru_cache(DIGESTS_KEPT)(self._hash_put)
@@ -138,7 +139,7 @@ class Origins:
                 self._run.queue.append(_Returned(result_id, [x for x in entry.contains if x.startswith(prefix)]))
 
     def clear(self) -> None:
-        """No method that has run so far will continue or be repeated."""
+        """Forgets all submissions, because no method that has run so far will continue or be repeated."""
         self._run.queue.clear()
         self._run = _Run()
         self._former = {}
@@ -177,8 +178,8 @@ class Origins:
                     return Source(object_id, SourceKind.BOX if inner_ids else SourceKind.PUT, digest), inner_ids
         else:
             self._hash_queued()
-            if object_id[:TASK_ID_BYTES] in self._run.names:
-                kind = SourceKind.HANDLE if object_id[:TASK_ID_BYTES] in self._actors else SourceKind.RESULT
+            if task_id_of(object_id) in self._run.names:
+                kind = SourceKind.HANDLE if task_id_of(object_id) in self._actors else SourceKind.RESULT
                 return Source(object_id, kind, *self._names_of(object_id)), []
         return Source(object_id, SourceKind.UNKNOWN if is_new else SourceKind.FIXED), []
 
@@ -196,7 +197,7 @@ class Origins:
                 outer = self._names_of(item.result_id)
                 for position, inner_id in enumerate(item.inner_ids):
                     origin, family = (digest_of((name, position)) for name in outer)
-                    _name(run, inner_id[:TASK_ID_BYTES], origin, family)
+                    _name(run, task_id_of(inner_id), origin, family)
             if len(run.names) > run.known_max:
                 self._forget_freed(run)
 
@@ -204,7 +205,7 @@ class Origins:
         task = item.task
         variant, has_ticket = self._variants.get(task.function.function_id, (b"", False))
         outline, nested_ids = _outline(item.payload, has_ticket)
-        callee_ids = item.holds[-1:] if task.actor is not None else ()
+        callee_ids = item.pinned_ids[-1:] if task.actor is not None else ()
         inputs = [self._names_of(x) for x in (*callee_ids, *(x for _, x in task.deps), *nested_ids)]
         environment = task.cls.environment if task.cls is not None else ""
         own_environment = "" if environment == self._runtime.environment else environment
@@ -230,7 +231,7 @@ class Origins:
 
     def _names_of(self, object_id: bytes) -> _Names:
         """The names of a result, of a new put by its contents, and of any other object by its id."""
-        if (names := self._run.names.get(object_id[:TASK_ID_BYTES])) is not None:
+        if (names := self._run.names.get(task_id_of(object_id))) is not None:
             return _Names(names.origin + object_id[TASK_ID_BYTES:], names.family + object_id[TASK_ID_BYTES:])
         if self._is_new_put(object_id):
             return self._names_of_put(object_id)
@@ -255,7 +256,7 @@ class Origins:
         return is_own and object_id.endswith(PUT_INDEX) and object_id not in self._committed
 
     def _hash_put(self, object_id: bytes) -> tuple[bytes, list[bytes]]:
-        """Like `_outline`, for an object of this process."""
+        """Returns the `_outline` of an object that this process owns."""
         entry = self._runtime.entries[object_id]
         try:
             if location_of(entry) is not None:
@@ -266,17 +267,18 @@ class Origins:
 
     def _forget_freed(self, run: _Run) -> None:
         with self._runtime.lock:
-            needed = {object_id[:TASK_ID_BYTES] for object_id in self._runtime.entries}
+            needed = {task_id_of(object_id) for object_id in self._runtime.entries}
             for item in run.queue:
-                object_ids = item.holds if isinstance(item, _Submission) else (item.result_id,)
-                needed.update(x[:TASK_ID_BYTES] for x in object_ids)
+                object_ids = item.pinned_ids if isinstance(item, _Submission) else (item.result_id,)
+                needed.update(task_id_of(x) for x in object_ids)
             run.names = {task_id: names for task_id, names in run.names.items() if task_id in needed}
             run.task_ids = {names.origin: task_id for task_id, names in run.names.items()}
         run.known_max = KNOWN_MIN + 2 * len(run.names)
 
 
 def _placement(resources: Mapping[str, float], where: Where | None) -> object:
-    """A placement group that an actor has created counts by its creator, whose next incarnation may create it again."""
+    """Returns the resources and placement in a form that is the same in each incarnation. A placement group that an
+    actor has created counts by its creator, whose next incarnation may create it again."""
     group_id = group_among(resources) or b""
     amounts = {name.removesuffix(group_id.hex()): float(amount) for name, amount in resources.items()}
     return amounts, creator_of_group(group_id)[0], where

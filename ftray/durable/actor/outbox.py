@@ -1,4 +1,4 @@
-"""Commits the calls and tasks that a durable actor makes, and sends those that were held back.
+"""Commits the calls and tasks that a durable actor makes, and sends those that were withheld.
 
 Role: shell around `durable/log/outgoing_calls.py`, which has the rules. Methods run under the runtime's lock unless
 noted. The main thread stages calls between methods. Any thread may release them early: one that waits for a result, or
@@ -42,12 +42,12 @@ from ftray.worker.submission.task_submitter import TaskSubmitter
 
 log = logging.getLogger("ftray.durable")
 
-HOLD_S = 1.0
-"""How long a call is held back at most while its method runs."""
+WITHHOLD_S = 1.0
+"""The longest time for which a call is withheld while the method that made it runs."""
 REVIEW_MS = 5.0
 """How long the end of a call may wait for a commit that happens anyway."""
 EXIT_POLL_S = 0.02
-SHARE_OF_HELD_STATE = 8
+SHARE_OF_STATE_BUDGET = 8
 """The unfinished calls may take this fraction of `held_state_bytes_max`."""
 
 
@@ -60,18 +60,19 @@ class Submitted:
         self.task = task
         self.payload = payload
         self.owner = owner
-        """The process that has submitted it, and its endpoint."""
+        """The worker id and the endpoint of the process that has submitted the call."""
         self.refs = refs
-        """To `task.pinned_ids`. The callee's handle among them keeps the channel open for the acknowledgement."""
+        """References to the objects in `task.pinned_ids`. The callee's handle among them keeps the channel open for the
+        acknowledgement."""
         self.former: tuple[Ref, ...] = ()
-        """Its task ids and owners in earlier incarnations."""
+        """The call's task ids and owners in earlier incarnations."""
         self.former_results: list[ObjectRef[Any]] = []
         self.waits = 1
-        """It has ended when this is 0: see `Outbox.on_ended`."""
+        """How many events must precede the call's end: see `Outbox.on_ended`."""
 
 
 class Outbox:
-    """Implements `CallRecorder`. `wake` makes the main thread look at `due`."""
+    """Records the calls that the actor makes, as its `CallRecorder`. `wake` makes the main thread look at `due`."""
 
     def __init__(
         self,
@@ -105,16 +106,16 @@ class Outbox:
         self.epoch = self._log.epoch
         self._class_name = class_name
         self._wake = wake
-        self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
+        self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(self._log, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
         self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
         self.confirmed = False
         self.due = False
-        """There is something to stage, although no call has run."""
-        self._held_since_s: float | None = None
+        """Whether there is something to stage, although no call has run."""
+        self._withheld_since_s: float | None = None
         """When the running method made its first call."""
-        self._is_staging = self._hold_timer = self._review_timer = self._warned = False
+        self._is_staging = self._withhold_timer = self._review_timer = self._warned = False
         commits.on_committed(self._on_confirmed)
 
     def _on_confirmed(self) -> None:
@@ -160,7 +161,8 @@ class Outbox:
         return call
 
     def on_ended(self, task_id: bytes) -> None:
-        """Also called for each result under a former id, once its borrowers need the callee's reply no more."""
+        """Counts the end of a call. It is also called for each result under a former id, once the borrowers of that
+        result no longer need the callee's reply."""
         self._early.on_ended(task_id)
         call = self.logic.calls.get(task_id)
         if call is None:
@@ -178,7 +180,8 @@ class Outbox:
             self.review_soon()
 
     def on_cancelled(self, task_id: bytes) -> None:
-        """It may end only after the commit of the method that has cancelled it."""
+        """Marks a call as cancelled in the log, because it may end only after the commit of the method that has
+        cancelled it."""
         if (record := self._log.outgoing.items.get(task_id)) is not None and not record.cancelled:
             self._log.outgoing.set(task_id, msgspec.structs.replace(record, cancelled=True))
 
@@ -200,7 +203,8 @@ class Outbox:
             self._origins.on_submitted(constructor, payload, options)
 
     def kill_uncommitted_children(self) -> None:
-        """Frees their names for the next run of the methods that created them. Not under the lock."""
+        """Kills the named actors that uncommitted methods have created, which frees the names for the next run. Not
+        under the lock."""
         for actor_id in list(self._log.children.items):
             self._actors.kill(actor_id, no_restart=True)
 
@@ -224,38 +228,40 @@ class Outbox:
         self._early.on_review(owner, object_ids)
 
     def on_waiting(self, blocks: bool) -> None:
-        """A background task that awaits a result lets the main thread commit the state with its call."""
-        if self.logic.held and not self._is_staging and (blocks or self._incoming.batch or not self._log.state):
+        """Releases the withheld calls early, because user code waits for a result. A background task that awaits a
+        result lets the main thread commit the state with its call."""
+        if self.logic.withheld and not self._is_staging and (blocks or self._incoming.batch or not self._log.state):
             with self._runtime.lock:
                 self._release_early()
 
     def _release_later(self) -> None:
-        if self._held_since_s is None:
-            self._held_since_s = system.monotonic()
-        if not self._hold_timer:
-            self._hold_timer = True
-            left_s = self._held_since_s + HOLD_S - system.monotonic()
-            self._runtime.reactor.call_later(max(0.0, left_s) * 1e3 + 1, self._on_hold_timer)
+        if self._withheld_since_s is None:
+            self._withheld_since_s = system.monotonic()
+        if not self._withhold_timer:
+            self._withhold_timer = True
+            left_s = self._withheld_since_s + WITHHOLD_S - system.monotonic()
+            self._runtime.reactor.call_later(max(0.0, left_s) * 1e3 + 1, self._on_withhold_timer)
 
-    def _on_hold_timer(self) -> None:
-        self._hold_timer = False
-        since_s = self._held_since_s
-        if since_s is not None and system.monotonic() < since_s + HOLD_S:
+    def _on_withhold_timer(self) -> None:
+        self._withhold_timer = False
+        since_s = self._withheld_since_s
+        if since_s is not None and system.monotonic() < since_s + WITHHOLD_S:
             self._release_later()
         elif since_s is not None and not self._is_staging:
             self._release_early()
 
     def on_returned(self) -> None:
-        """The method has returned, so the time that saving its state takes releases nothing. Not under the lock."""
-        self._held_since_s = None
+        """Stops the timer of the withheld calls when their method has returned, so that a slow save releases none. Not
+        under the lock."""
+        self._withheld_since_s = None
 
     def _release_early(self) -> None:
-        if not self.logic.held:
+        if not self.logic.withheld:
             return
-        self._held_since_s = None
-        for held in self.logic.held if self._matcher.calls else ():
-            if not held.ended:
-                self._matcher.before_leaving(held.task_id)
+        self._withheld_since_s = None
+        for outgoing in self.logic.withheld if self._matcher.calls else ():
+            if not outgoing.ended:
+                self._matcher.before_leaving(outgoing.task_id)
         step = self.logic.release_early(self._describe_early)
         self._record_begun()
         arguments = {x.task_id: x.item.refs[:-1] for x in step.release if x.phase is Phase.EARLY}  # not the handle
@@ -292,7 +298,7 @@ class Outbox:
     @property
     def has_changes(self) -> bool:
         logic = self.logic
-        return bool(logic.uncommitted or logic.ended or logic.held or logic.earlier or self._log.begun.items)
+        return bool(logic.uncommitted or logic.ended or logic.withheld or logic.earlier or self._log.begun.items)
 
     def plan(self) -> Plan[Submitted]:
         """Decides what the next commit has, and counts the references in it. Not under the lock."""
@@ -309,7 +315,7 @@ class Outbox:
     def stage(self, plan: Plan[Submitted] | None) -> None:
         """Writes the plan to the log, in the same step as the effect of the batch of incoming calls."""
         self._is_staging = False
-        self._held_since_s = None
+        self._withheld_since_s = None
         if self.logic.uncommitted:  # a thread has made them since the plan
             self._request_staging()
         if self._log.children.items:
@@ -338,7 +344,7 @@ class Outbox:
         self._release_later()
 
     def roll_back(self) -> None:
-        """The state that the uncommitted calls belong to is discarded. Not under the lock."""
+        """Discards the uncommitted calls, because the state that they belong to is discarded. Not under the lock."""
         with self._runtime.lock:
             self._matcher.close()
             self._origins.clear()
@@ -416,7 +422,7 @@ class Outbox:
             self._class_name,
             calls[0].name,
             more,
-            HOLD_S,
+            WITHHOLD_S,
         )
 
 

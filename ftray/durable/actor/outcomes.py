@@ -52,7 +52,8 @@ class OutcomePacker:
         self._bytes_max = bytes_max
 
     def succeed(self, call: Call, result: Any, is_cancelled: Callable[[], bool]) -> None:
-        """Raises a generator's error, or the reason why the result cannot be sent."""
+        """Sets the reply of a call that has returned. Raises a generator's error, or the reason why the result cannot
+        be sent."""
         message = call.message
         count = message.num_returns
         if count == 1:
@@ -124,7 +125,9 @@ class OutcomePacker:
         reply = call.reply
         error = readable(error)
         if final or not isinstance(reply, Reply) or not reply.yielded:
-            call.reply, call.refs, call.large = (reply := Reply()), None, None
+            call.reply = reply = Reply()
+            call.refs = None
+            call.large = None
         reply.error = task_error_payload(error, name, system.getpid(), self._node_id)
         reply.mro = () if final else tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
         reply.exits = isinstance(error, SystemExit | ActorExit)

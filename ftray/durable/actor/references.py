@@ -19,7 +19,7 @@ from typing import Any
 from ftray.durable.actor.commits import Committer
 from ftray.durable.log.records import DurableLog, SavedValue
 from ftray.exceptions import FtrayError
-from ftray.ids import PUT_INDEX
+from ftray.ids import PUT_INDEX, task_id_of
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
 from ftray.serialization.codec import deserialize
 from ftray.worker.objects.access import ObjectAccess
@@ -31,14 +31,15 @@ from ftray.worker.runtime.waiting import Callback
 
 log = logging.getLogger("ftray.durable")
 
-SHARE_OF_HELD_STATE = 4
-"""The values may take this fraction of `held_state_bytes_max`."""
+SHARE_OF_STATE_BUDGET = 4
+"""The saved values may take this fraction of `held_state_bytes_max`."""
 
 Refs = list[ObjectRef[Any]]
 
 
 class LogReferences:
-    """As a container, it has the ids of the objects. `actors` are the ids of the actors known here."""
+    """Counts the uses of objects in the log. As a container, it has their ids. `actors` are the ids of the actors known
+    here."""
 
     def __init__(
         self,
@@ -57,13 +58,13 @@ class LogReferences:
         self._actors = actors
         self._saves_values = saves_values
         self._class_name = class_name
-        self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
+        self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
         self._uses: Counter[bytes] = Counter()
         self._refs: dict[bytes, ObjectRef[Any]] = {}
         self._new: dict[bytes, None] = {}
         """Objects that `secure` has yet to look at."""
         self._results: dict[bytes, dict[bytes, None]] = {}
-        """By unfinished call: its results, which are not kept yet."""
+        """The results of each unfinished call. They are not kept yet."""
         self._kept: set[bytes] = set()
         self._inner: dict[bytes, Refs] = {}
         """The references inside saved values."""
@@ -91,7 +92,8 @@ class LogReferences:
                 self._new[object_id] = None
 
     def remove(self, refs: Iterable[ObjectRef[Any]]) -> Refs:
-        """The next record lacks these uses. Returns the references to release once it is held. Under the lock."""
+        """Removes the uses that the next record lacks. Returns the references to release once that record is
+        committed. Under the lock."""
         left = list(refs)
         released = []
         while left:
@@ -102,7 +104,7 @@ class LogReferences:
             del self._uses[object_id]
             ref = self._refs.pop(object_id)
             self._new.pop(object_id, None)
-            self._results.get(object_id[:16], {}).pop(object_id, None)
+            self._results.get(task_id_of(object_id), {}).pop(object_id, None)
             if object_id in self._kept:
                 self._kept.remove(object_id)
                 released.append(ref)
@@ -112,12 +114,12 @@ class LogReferences:
         return released
 
     def on_finished(self, task_ids: Iterable[bytes]) -> None:
-        """These calls are about to leave the log."""
+        """Marks the results of these calls to be kept, because the calls are about to leave the log."""
         for task_id in task_ids if self._results else ():
             self._new.update(self._results.pop(task_id, ()))
 
     def drop_unused_values(self) -> None:
-        """A crash may have left values that no record came to name. Under the lock."""
+        """Drops the saved values that no record names, which a crash may leave behind. Under the lock."""
         for object_id in [x for x in self._log.values.items if x not in self._uses]:
             self._log.values.remove(object_id)
 
@@ -132,8 +134,8 @@ class LogReferences:
         while self._new or self._ready:
             new: Refs = []
             for object_id in self._new:
-                if object_id[:16] in unfinished:
-                    self._results.setdefault(object_id[:16], {})[object_id] = None
+                if task_id_of(object_id) in unfinished:
+                    self._results.setdefault(task_id_of(object_id), {})[object_id] = None
                 else:
                     new.append(self._refs[object_id])
             self._new = {}
@@ -153,7 +155,7 @@ class LogReferences:
         """Returns the objects whose values the log lacks."""
         load = self._objects.ref_loader(None)
         unsaved = []
-        for object_id in (ref.binary() for ref in refs if ref.binary()[:16] not in self._actors):
+        for object_id in (ref.binary() for ref in refs if task_id_of(ref.binary()) not in self._actors):
             if (saved := self._log.values.items.get(object_id)) is None:
                 unsaved.append(object_id)
             elif saved.refs:
@@ -213,7 +215,7 @@ class LogReferences:
             on_ready()
 
     def _references_in(self, object_id: bytes, data: bytes) -> Refs:
-        """Only a value's owner knows them, so the value is unpickled."""
+        """Returns the references inside a value. Only the value's owner knows them, so the value is unpickled."""
         found: dict[ObjectRef[Any], None] = {}
         load = self._objects.ref_loader(object_id)
 

@@ -1,4 +1,4 @@
-"""What `checkpoint_every` needs to know about calls: which need no replay, and whether a replay had the same outcome.
+"""Tells `checkpoint_every` which calls need no replay, and whether a replay had the same outcome as its call.
 
 Role: shell, because it runs the `__reduce__` methods of results.
 
@@ -82,7 +82,8 @@ def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]], with_clos
 
 
 def _traits_of(function: FunctionType) -> list[object]:
-    """What tells a function from others. Only a lambda counts by its code, so a named function may be corrected."""
+    """Returns the traits that tell a function from others. Only a lambda counts by its code, so a named function may be
+    corrected."""
     code = function.__code__
     traits: list[object] = [function.__module__, code.co_qualname, function.__defaults__, function.__kwdefaults__]
     if code.co_name == "<lambda>":
@@ -103,7 +104,7 @@ class Readers:
         self._read: dict[Any, tuple[str, ...] | None] = {}
 
     def only_reads(self, method: Any, instance: Any) -> tuple[str, ...] | None:
-        """The attributes that the call reads; None if it may do more."""
+        """Returns the attributes that the call reads, or None if it may do more than read them."""
         function = getattr(method, "__func__", None)
         if type(function) is not FunctionType or method.__self__ is not instance:
             return None
@@ -122,7 +123,8 @@ def digest_of_attributes(instance: Any, names: Iterable[str]) -> bytes:
 
 
 def _attributes_read(function: FunctionType) -> tuple[str, ...] | None:
-    """None if the function does anything else with its first argument."""
+    """Returns the attributes that a function reads from its first argument, or None if it uses that argument
+    otherwise."""
     code = function.__code__
     if not code.co_argcount or code.co_varnames[0] in code.co_cellvars or not _REFLECTION.isdisjoint(code.co_names):
         return None

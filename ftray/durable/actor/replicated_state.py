@@ -1,4 +1,4 @@
-"""A durable actor's access to its state, which raylets hold as opaque bytes: a snapshot and the log after it.
+"""A durable actor's access to its state, which raylets store as opaque bytes: a snapshot and the log after it.
 
 Role: shell. All methods and callbacks run under the runtime's lock. A caller outside a reactor batch must flush.
 """
@@ -22,7 +22,8 @@ STATE_BYTES_MAX = 256 << 20
 
 
 class ReplicatedState:
-    """`on_ended(reason)` reports that a later incarnation has taken over. No callback follows it."""
+    """Reads and commits the state of one incarnation. `on_ended(reason)` reports that a later incarnation has taken
+    over. No callback follows it."""
 
     def __init__(
         self,
@@ -34,7 +35,7 @@ class ReplicatedState:
         on_ended: Callable[[str], None],
     ) -> None:
         self.size_bytes = 0
-        """That of the snapshot and the log."""
+        """The size of the snapshot and the log together."""
         self._runtime = runtime
         self._detached = detached
         self._on_ended = on_ended

@@ -51,7 +51,8 @@ POLL_S = 0.002
 
 
 class Restorer:
-    """Fills `renamed`: former id -> present id. It holds the objects for as long as it lives."""
+    """Restores the log's references, and maps their former ids to the present ones in `renamed`. It holds the objects
+    for as long as it lives."""
 
     def __init__(
         self,
@@ -79,9 +80,9 @@ class Restorer:
         self._groups = groups
         self._renamed = renamed
         self._borrow = objects.ref_loader(None)
-        self._held: list[ObjectRef[Any]] = []
+        self._pinned: list[ObjectRef[Any]] = []
         self._orphans: dict[bytes, ObjectRef[Any]] = {}
-        """By each of its ids: a saved value whose owner has not answered, and that is not put yet."""
+        """The saved values whose owners have not answered and that are not put yet, under each of their ids."""
 
     def restore(self) -> None:
         """Afterwards, `renaming_loader` loads any reference in the log. Raises FtrayError."""
@@ -117,7 +118,7 @@ class Restorer:
         return ref
 
     def _load_all(self, refs: tuple[Ref, ...]) -> tuple[list[ObjectRef[Any]], bool]:
-        """Also returns whether any of them has a new id."""
+        """Loads references, and also returns whether any of them has a new id."""
         loaded = [self._load(ref.object_id, ref.owner, ref.endpoint) for ref in refs]
         return loaded, any(new.binary() != old.object_id for new, old in zip(loaded, refs))
 
@@ -144,7 +145,7 @@ class Restorer:
         for ref in refs:
             former = self._log.values.items[ref.binary()].former
             if self._has_owner(ref):
-                self._held.append(ref)
+                self._pinned.append(ref)
                 self._renamed.update(dict.fromkeys(former, ref.binary()))
             else:
                 self._orphans.update(dict.fromkeys((*former, ref.binary()), ref))
@@ -165,7 +166,7 @@ class Restorer:
                 runtime.states.fail(new_id, runtime.table.add_owned(new_id), data)
         else:
             new_id = self._objects.put(Serialized(data, (), inner, len(data)))
-        self._held.append(ObjectRef(new_id, self._objects))
+        self._pinned.append(ObjectRef(new_id, self._objects))
         self._renamed.update(dict.fromkeys(former, new_id))
         refs = tuple(ref.wire() for ref in inner)
         with runtime.lock:
@@ -189,9 +190,9 @@ class Restorer:
         return task
 
     def _adopt(self, task: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
-        """Makes it an unfinished call of this incarnation, with the present ids of its arguments."""
-        holds, is_renamed = self._load_all(record.refs)
-        task.pinned_ids = tuple(ref.binary() for ref in holds)
+        """Makes a restored task an unfinished call of this incarnation, with the present ids of its arguments."""
+        pinned, is_renamed = self._load_all(record.refs)
+        task.pinned_ids = tuple(ref.binary() for ref in pinned)
         task.deps = tuple((position, self._renamed.get(x, x)) for position, x in task.deps)
         payload, task.args = task.args, b""
         if is_renamed and b"load_ref" in payload:
@@ -202,7 +203,7 @@ class Restorer:
         return call
 
     def _rename_results(self, call: Outgoing[Submitted], results: list[ObjectRef[Any]]) -> None:
-        self._held += results
+        self._pinned += results
         for former in call.item.former:
             self._renamed.update(zip(return_ids(former.object_id, len(results)), (ref.binary() for ref in results)))
 
@@ -217,7 +218,7 @@ class Restorer:
         return call
 
     def _submit(self, former: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
-        """Submits a call again, held back until the next commit."""
+        """Submits a call again, withheld until the next commit."""
         runtime = self._runtime
         context = self._runtime.context()
         task = msgspec.structs.replace(
@@ -252,7 +253,7 @@ class Restorer:
         return [self._borrow(x, owner, endpoint) for x in return_ids(task_id, count)]
 
     def _end_after(self, call: Outgoing[Submitted], results: list[ObjectRef[Any]]) -> None:
-        """The call stays in the log until these objects of other owners are ready."""
+        """Keeps a call in the log until these objects of other owners are ready."""
         runtime = self._runtime
         on_ended = self._outbox.on_ended
         task_id = call.task_id

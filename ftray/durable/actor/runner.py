@@ -38,8 +38,8 @@ from ftray.worker.runtime.state import Runtime
 
 
 class CallRunner:
-    """Owns the instance. `end_task` ends a call whose arguments had references, under the runtime's lock.
-    `on_ref` loads the references in the log's state."""
+    """Owns the actor's instance, and runs calls on it. `end_task` ends a call whose arguments had references, under the
+    runtime's lock. `on_ref` loads the references in the log's state."""
 
     def __init__(
         self,
@@ -60,18 +60,18 @@ class CallRunner:
         self._on_ref = on_ref
         self.methods = ActorMethods(spec, None)
         self.context: TaskContext | None = None
-        """Of the running call."""
+        """The context of the running call."""
         self.logged: list[LoggedCall] | None = None
-        """What repeats the calls since `begin_batch`; None if the state has to be pickled."""
+        """The log entries that repeat the calls since `begin_batch`. None if the state has to be pickled."""
         self._readers = Readers()
         self._checks_replay = not getattr(host.state.actor_class, "__ftray_deterministic__", False)
         self._checks_reads = self._checks_replay and not hasattr(host.state.actor_class, "__setstate__")
-        """`__setstate__` may give attributes new values on purpose."""
+        """Whether a replay checks the attributes that calls have read. `__setstate__` may change them on purpose."""
         self._write_check = WriteCheck(runtime) if runtime.config.verify_read_only else None
         self._reruns = 0
         self.loop = paused_loop(spec.asynchronous, host.fileno()) if spec.asynchronous else None
         self.changed = False
-        """Background tasks may have changed the instance since `begin_batch`."""
+        """Whether background tasks may have changed the instance since `begin_batch`."""
         self.begin_batch()
 
     def begin_batch(self) -> None:
@@ -263,7 +263,8 @@ class CallRunner:
         return list(refs)
 
     def _load(self, load: Callable[[], Any]) -> Any:
-        """Like the constructor, `__setstate__` runs in the event loop, unless it has to run a loop itself."""
+        """Loads the instance. Like the constructor, `__setstate__` runs in the event loop, unless it has to run a loop
+        itself."""
 
         async def load_in_loop() -> Any:
             return load()

@@ -64,7 +64,7 @@ class Stager:
         self._costs = CommitCosts(spec.class_name, spec.checkpoint_every)
         self._state_refs: list[Any] = []
         self.channels_changed = False
-        """It has read callers' notices, so some channels may be stale."""
+        """Whether staging has read callers' notices, so that some channels may be stale."""
 
     def adopt(self, state_refs: list[Any]) -> None:
         """Takes over the references of a restored state, which are kept already."""
@@ -172,8 +172,9 @@ class Stager:
                 self._evict_replies()
 
     def _evict_replies(self) -> None:
-        """A durable caller sends no receipt while its method runs, and that may wait for this actor. Its older replies
-        have been sent, so they give way to an error, which still keeps their calls from running twice."""
+        """Drops large replies to durable callers. A durable caller sends no receipt while its method runs, and that may
+        wait for this actor. Its older replies have been sent, so they give way to an error, which still keeps their
+        calls from running twice."""
         why = "the call has had its effect, but its result was dropped to make room before its caller was restarted"
         error = unavailable(self._spec, why)
         with self._runtime.lock:

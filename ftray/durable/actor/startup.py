@@ -1,6 +1,6 @@
-"""Starts an incarnation of a durable actor: from its held state, or with its constructor if it has none.
+"""Starts an incarnation of a durable actor: from its saved state, or with its constructor if it has none.
 
-Role: wiring and shell, in the worker's main thread. The actor is reported alive only once a state is held, so the
+Role: wiring and shell, in the worker's main thread. The actor is reported alive only once a state is saved, so the
 constructor never runs again after any call has.
 """
 
@@ -72,7 +72,8 @@ def start_durable(
     spec: ActorCreation,
     load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
 ) -> DurableMode:
-    """Propagates the constructor's error. Raises FtrayError if the state cannot be saved or restored."""
+    """Builds the components of a durable actor, and restores or constructs its instance. Propagates the constructor's
+    error. Raises FtrayError if the state cannot be saved or restored."""
     state = host.state
     name = spec.class_name
     functions, tasks, actors, canceller, groups = submitters

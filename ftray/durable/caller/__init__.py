@@ -1,1 +1,1 @@
-"""What every driver and worker does for durable actors: it acknowledges their replies, and keeps their objects."""
+"""The part of every driver and worker in durable calls: it acknowledges replies, and keeps the actors' objects."""

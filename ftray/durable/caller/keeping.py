@@ -26,19 +26,21 @@ from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.runtime.state import Runtime
 
 ASK_AGAIN_MS = 1_000.0
-"""A reply that had to wait may be lost with its link, or with its owner."""
+"""How long a request waits for its reply before it is repeated. A delayed reply may be lost with its link or its
+owner."""
 _MARK = b"K"
 
 
 class ChangeKept(PeerQuery):
-    """From a durable actor to an owner. Answered once the added objects would survive the owner."""
+    """A durable actor's request to an owner to keep or release objects. Answered once the added objects would survive
+    the owner."""
 
     what = "keep"
     keeper: bytes
     add: list[bytes] = []
     remove: list[bytes] = []
     review: list[bytes] = []
-    """From an owner to a new incarnation instead: all that the actor keeps there."""
+    """All objects that the actor keeps at an owner. Only the owner sets this, in a query to a new incarnation."""
 
 
 class Keepers:
@@ -73,7 +75,8 @@ class Keepers:
             self._request_review(reviewed)  # it may come from a replaced incarnation
 
     def change(self, keeper: bytes, add: list[bytes], remove: list[bytes], on_safe: Callable[[], None]) -> bool:
-        """True if the added objects would survive this process now. Else `on_safe` is called when they would."""
+        """Adds and removes a keeper's objects. True if the added objects would survive this process now. Else `on_safe`
+        is called when they would."""
         table = self._runtime.table
         escapes = self._runtime.escapes
         self.adopt(keeper, add)
@@ -132,7 +135,7 @@ class Keepers:
 
 
 def _ignored(*_: Any) -> None:
-    """Nothing waits for a removal."""
+    """Ignores the reply to a removal, for which nothing waits."""
 
 
 class KeptReferences:
@@ -145,11 +148,11 @@ class KeptReferences:
         self._keeper = _MARK + actor_id
         self._uses: Counter[bytes] = Counter()
         self._unconfirmed: dict[object, bytes | None] = {}
-        """Requests -> the owner that was asked."""
+        """For each unanswered request, the owner that was asked."""
         self._waiting: list[Callable[[], None]] = []
 
     def add(self, refs: Iterable[ObjectRef[Any]]) -> None:
-        """The caller holds the references until it has removed them."""
+        """Counts a use of each reference. The caller holds the references until it has removed them."""
         new = []
         for ref in refs:
             self._uses[ref.binary()] += 1

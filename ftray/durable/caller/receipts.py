@@ -59,7 +59,7 @@ class Receipts:
             self._in_items.setdefault(calls.actor_id, []).extend(ref.object_id for ref in item.value.refs)
 
     def on_reply(self, calls: ActorCalls, task: TaskRecord, reply: Message, size_bytes: int) -> None:
-        """Call it before the reply is taken."""
+        """Arranges the receipt for a reply. Call it before the reply is processed."""
         object_ids = self._in_items.pop(calls.actor_id, None) if self._in_items else None
         if type(reply) is TaskReturns:
             object_ids = [*(object_ids or ()), *(ref.object_id for value in reply.returns for ref in value.refs)]
@@ -89,7 +89,8 @@ class Receipts:
         self._reactor.call_later(0, acknowledge)
 
     def add(self, calls: ActorCalls, task_id: bytes, now: bool) -> None:
-        """A reply is no longer needed. `now`: the receipt must precede what is pushed next."""
+        """Queues the receipt for a reply that is no longer needed. `now`: the receipt must precede what is pushed
+        next."""
         received = calls.durable
         assert received is not None
         received.append(task_id)

@@ -1,1 +1,1 @@
-"""The pure logic of a durable actor: the records that it commits, and the calls that it makes."""
+"""The pure logic of a durable actor: the calls that it serves, the records that it commits, and the calls it makes."""

@@ -28,13 +28,14 @@ class Expire(NamedTuple):
 class BlockedCalls(Generic[C]):
     def __init__(self) -> None:
         self.methods: dict[bytes, str] = {}
-        """By task id."""
+        """The method of each blocked call, by task id."""
         self._lines: dict[str, dict[bytes, tuple[C, float | None]]] = {}
         self._deadlines: list[tuple[float, bytes]] = []
         """A heap, which may have calls that have left."""
 
     def add(self, task_id: bytes, method: str, call: C, deadline_s: float | None) -> None:
-        """A call that is blocked already keeps its place and its deadline."""
+        """Adds a call behind the others of its method. A call that is blocked already keeps its place and its
+        deadline."""
         if task_id in self.methods:
             return
         self.methods[task_id] = method

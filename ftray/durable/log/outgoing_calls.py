@@ -1,13 +1,13 @@
 """The calls and tasks that a durable actor has made, until its log no longer needs them (a transactional outbox).
 
 Role: pure. It writes to the tables `outgoing`, `early` and `functions` of the log. Each change returns a `Step`, which
-the shell carries out once the commit with that change is held.
+the shell carries out once the commit with that change has finished.
 
 A call to a durable actor has a *key*, under which the callee stores its reply. It is sent again with the same key.
 
 Rules
 - A call that is unfinished when its method's state is staged is staged with it. The next incarnation sends it again.
-- A call with a key is held back until a commit names it. If its method still runs, because it waits for the result, the
+- A call with a key is withheld until a commit names it. If its method still runs, because it waits for the result, the
   call leaves *early*: the commit then has the method's own call too, which the next incarnation runs before any other.
   An equal call in that run gets the same key.
 - A key is acknowledged to the callee only after a commit that no longer names it. So no incarnation sends it later.
@@ -33,7 +33,7 @@ from ftray.durable.log.similarity import sources_of
 T = TypeVar("T")
 
 CALL_BYTES = 320
-"""What a call costs beside its arguments: here, or as a reply in the callee."""
+"""The bytes that a call takes beside its arguments: in this log, or as a reply in the callee's."""
 EARLY_BYTES_MAX = 32 << 20
 CANDIDATES_MAX = 64
 
@@ -86,7 +86,7 @@ class Outgoing(Generic[T]):
 
 
 class Step(Struct, Generic[T], eq=False):
-    """What to do once a commit is held: send `release`, and pass the step to `on_held`."""
+    """The actions that must wait for a commit: send `release`, and acknowledge `finished` and `unmatched`."""
 
     release: list[Outgoing[T]] = []
     finished: list[Outgoing[T]] = []
@@ -95,7 +95,8 @@ class Step(Struct, Generic[T], eq=False):
 
 
 class Plan(Struct, Generic[T], eq=False):
-    """What the next commit changes. The shell keeps the references of `recorded` before it calls `stage`."""
+    """The changes that the next commit makes to the outgoing calls. The shell keeps the references of `recorded` before
+    it calls `stage`."""
 
     recorded: list[Outgoing[T]] = []
     unrecorded: list[Outgoing[T]] = []
@@ -103,7 +104,7 @@ class Plan(Struct, Generic[T], eq=False):
 
 
 class OutgoingCalls(Generic[T]):
-    """`bytes_max` limits the unfinished calls in the log."""
+    """The outgoing calls of one incarnation. `bytes_max` limits the unfinished calls in the log."""
 
     def __init__(self, log: DurableLog, bytes_max: int) -> None:
         self._log = log
@@ -112,14 +113,14 @@ class OutgoingCalls(Generic[T]):
         self.unfinished: set[bytes] = set()
         """The calls that the next incarnation would send again."""
         self.uncommitted: dict[bytes, Outgoing[T]] = {}
-        self.held: list[Outgoing[T]] = []
+        self.withheld: list[Outgoing[T]] = []
         self.ended: list[Outgoing[T]] = []
         """Calls that have ended after their method's commit."""
         self.over_limit = False
         self._bytes = 0
         self._functions: Counter[bytes] = Counter()
         self._keys: dict[bytes, dict[bytes, None]] = {}
-        """By callee: the keys that it must not forget."""
+        """For each callee, the keys whose replies it must not forget."""
         self.earlier: dict[bytes, EarlyCall] = {}
         """The early calls of runs that were cut off or rolled back, by key."""
         self._alike: dict[tuple[bytes | str, ...], dict[bytes, None]] = {}
@@ -131,14 +132,15 @@ class OutgoingCalls(Generic[T]):
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def add(self, call: Outgoing[T]) -> None:
-        """A method has made a call. One with a key is held back."""
+        """Adds a call that a method has made. A call with a key is withheld."""
         self.calls[call.task_id] = self.uncommitted[call.task_id] = call
         if call.key:
             self._retain(call.actor_id, call.key)
-            self.held.append(call)
+            self.withheld.append(call)
 
     def end(self, task_id: bytes) -> Outgoing[T] | None:
-        """A call has its result. Returns it if its key may be acknowledged at once, through `on_finished`."""
+        """Records that a call has its result. Returns it if its key may be acknowledged at once, through
+        `on_finished`."""
         call = self.calls.get(task_id)
         if call is None or call.ended:
             return None
@@ -161,7 +163,7 @@ class OutgoingCalls(Generic[T]):
         return [forecasts.get(key, Forecast.NEVER) for key in keys]
 
     def on_finished(self, actor_id: bytes, key: bytes) -> None:
-        """No incarnation will send this key again."""
+        """Releases a key that no incarnation will send again."""
         keys = self._keys.get(actor_id)
         if keys is not None:
             keys.pop(key, None)
@@ -179,10 +181,10 @@ class OutgoingCalls(Generic[T]):
     # --- leaving early -----------------------------------------------------------------------------------------------
 
     def release_early(self, describe: Callable[[T], EarlyCall]) -> Step[T]:
-        """Records the calls that are held back. The shell adds the calls that are running to the same commit."""
+        """Records the calls that are withheld. The shell adds the calls that are running to the same commit."""
         step: Step[T] = Step()
-        step.release = [x for x in self.held if not x.ended]
-        self.held = []
+        step.release = [x for x in self.withheld if not x.ended]
+        self.withheld = []
         early = self._log.early
         for call in step.release:
             if call.phase is not Phase.MADE:
@@ -219,7 +221,7 @@ class OutgoingCalls(Generic[T]):
         return iter([(key, self.earlier[key]) for key in keys])
 
     def claim(self, key: bytes) -> bool:
-        """A new call repeats this one, and takes its key. False if another has."""
+        """Gives an earlier call's key to the new call that repeats it. False if another has."""
         early = self.earlier.pop(key, None)
         for group in _groups_of(early) if early is not None else ():
             del self._alike[group][key]
@@ -232,9 +234,10 @@ class OutgoingCalls(Generic[T]):
             self._alike.setdefault(group, {})[key] = None
 
     def roll_back(self) -> list[Outgoing[T]]:
-        """The uncommitted calls have no state to go with. Returns those that have not left, to be cancelled."""
-        unsent = [call for call in self.held if call.task_id in self.uncommitted]
-        self.held = [call for call in self.held if call.task_id not in self.uncommitted]
+        """Forgets the uncommitted calls, whose state was discarded. Returns those that have not left, to be
+        cancelled."""
+        unsent = [call for call in self.withheld if call.task_id in self.uncommitted]
+        self.withheld = [call for call in self.withheld if call.task_id not in self.uncommitted]
         for call in self.uncommitted.values():
             self._forget(call)
             if (early := self._log.early.items.get(call.key)) is not None:
@@ -284,16 +287,18 @@ class OutgoingCalls(Generic[T]):
             for call in chain(plan.recorded, plan.unrecorded, plan.finished):
                 log.early.remove(call.key)
         if self.earlier and not log.begun.items:
-            step.unmatched, self.earlier, self._alike = self.earlier, {}, {}
+            step.unmatched = self.earlier
+            self.earlier = {}
+            self._alike = {}
             for key in step.unmatched:
                 log.early.remove(key)
         step.finished = plan.finished
-        step.release = [x for x in self.held if x.phase is not Phase.MADE and not x.ended]
-        self.held = [x for x in self.held if x.phase is Phase.MADE]
+        step.release = [x for x in self.withheld if x.phase is not Phase.MADE and not x.ended]
+        self.withheld = [x for x in self.withheld if x.phase is Phase.MADE]
         return step
 
     def add_restored(self, call: Outgoing[T]) -> None:
-        """A call of an earlier incarnation is about to be submitted again. `replace_restored` follows."""
+        """Adds a call of an earlier incarnation that is about to be submitted again. `replace_restored` follows."""
         self.calls[call.task_id] = call
         self._count(call)
 
@@ -304,7 +309,7 @@ class OutgoingCalls(Generic[T]):
             log.outgoing.remove(task_id)
         for call in calls:
             self._record(call, describe(call.item), log.functions.items.get)
-        self.held += calls
+        self.withheld += calls
 
     def _count(self, call: Outgoing[T]) -> None:
         self.unfinished.add(call.task_id)

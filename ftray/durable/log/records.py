@@ -1,4 +1,4 @@
-"""What a durable actor commits, and the records in which it does so.
+"""The content that a durable actor commits, and the records that carry it.
 
 Role: pure. The content is the last pickled state, the calls that have run since (`checkpoint_every`), the replies that
 their callers may not have received, how often single calls were running in a crash, the actor's own calls
@@ -45,7 +45,8 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
     """The values are a generator's."""
     error: bytes | None = None
     mro: tuple[str, ...] = ()
-    """As in `TaskFailed`. Empty for an error that `retry_exceptions` does not apply to."""
+    """The names of the error's classes, as in `TaskFailed`. Empty for an error that `retry_exceptions` does not apply
+    to."""
     exits: bool = False
     stored: dict[int, tuple[bytes, int]] = {}
     """By index: the node and size of the values that are in the caller's store. They are empty in `values`."""
@@ -59,9 +60,9 @@ class LoggedCall(msgspec.Struct, array_like=True, gc=False):
     num_returns: int
     args: bytes
     digest: bytes
-    """Of its outcome."""
+    """The digest of the call's outcome."""
     reads: bool = False
-    """It has only read the attributes named in `args`, and `digest` is of their values."""
+    """Whether the call has only read the attributes named in `args`. `digest` is then that of their values."""
 
 
 class Address(msgspec.Struct, array_like=True, gc=False, frozen=True):
@@ -78,20 +79,20 @@ class OutgoingCall(msgspec.Struct, array_like=True, gc=False):
     task: bytes
     """A `PackedLineage`."""
     refs: tuple[Ref, ...]
-    """The objects that it holds."""
+    """The objects that the call pins."""
     key: bytes
-    """Empty unless the callee is durable."""
+    """The key of the call, which is empty unless the callee is durable."""
     actor_id: bytes
     owner: bytes
     endpoint: str
-    """Of the process that submitted it."""
+    """The endpoint of the process that submitted the call."""
     former: tuple[Ref, ...] = ()
     """The task id and the owner of each earlier submission."""
     cancelled: bool = False
 
 
 class SourceKind(enum.IntEnum):
-    """What a reference in an early call refers to. The numbers are stored."""
+    """The kind of object that a reference in an early call refers to. The numbers are stored."""
 
     FIXED = 0
     """An object that has the same id in each run of the method."""
@@ -124,11 +125,12 @@ class EarlyCall(msgspec.Struct, array_like=True, gc=False):
     num_returns: int
     args: bytes
     positions: tuple[int | str, ...]
-    """Of the top-level references."""
+    """The positions of the references among the top-level arguments."""
     inputs: tuple[tuple[bytes, bytes], ...]
     """The id of each reference in the arguments, with the digest of a put, `ANY_RESULT`, or nothing if it is fixed."""
     sources: tuple[Source, ...] = ()
-    """The same references, and then those inside its boxes. Empty if `inputs` says all, or version 0.2.0 wrote it."""
+    """The sources of the references in `inputs`, and then of those inside the call's boxes. Empty if `inputs` says all,
+    or version 0.2.0 wrote it."""
 
 
 class BegunCall(msgspec.Struct, array_like=True, gc=False):
@@ -147,9 +149,9 @@ class SavedValue(msgspec.Struct, array_like=True, gc=False):
     data: bytes
     failed: bool = False
     refs: tuple[Ref, ...] = ()
-    """The references inside it."""
+    """The references inside the value."""
     former: tuple[bytes, ...] = ()
-    """Its ids in earlier incarnations."""
+    """The object's ids in earlier incarnations."""
 
 
 class TableChanges(msgspec.Struct, array_like=True):
@@ -172,7 +174,7 @@ class Record(msgspec.Struct, array_like=True):
 
     version: int = VERSION
     state: bytes | None = None
-    """Replaces the state, and the calls of earlier records."""
+    """A pickled state, which replaces the state and the calls of earlier records."""
     calls: list[LoggedCall] = []
     forgotten: list[CallKey] = []
     replies: dict[CallKey, Stored] = {}
@@ -180,7 +182,7 @@ class Record(msgspec.Struct, array_like=True):
     suspects: dict[bytes, int] = {}
     tables: TableChanges | None = None
     epoch: int = 0
-    """0 leaves it as it is."""
+    """The log's new epoch. 0 leaves the epoch unchanged."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -254,26 +256,27 @@ class DurableLog:
         self.calls: list[LoggedCall] = []
         self.replies: dict[CallKey, Stored] = {}
         self.callers: dict[CallerId, Address] = {}
-        """Where to ask whether a caller with replies is alive."""
+        """The address at which to ask whether each caller with replies is alive."""
         self.suspects: dict[bytes, int] = {}
-        """Calls that were started alone and have not ended -> how often."""
+        """For each call that was started alone and has not ended: how often it was started."""
         self.outgoing: Table[OutgoingCall] = Table(self, _encoded_size)
-        """By task id."""
+        """The actor's unfinished calls, by task id."""
         self.functions: Table[bytes] = Table(self, len)
         """The code of the tasks among them."""
         self.early: Table[EarlyCall] = Table(self, _encoded_size)
         self.begun: Table[BegunCall] = Table(self, lambda call: len(call.push) + len(call.payload))
-        """Both by key."""
+        """The incoming calls that were running or unsaved when a call left early. This table and `early` are by key."""
         self.values: Table[SavedValue] = Table(self, _size_of_value)
         self.children: Table[bytes] = Table(self, len)
         """By id: the names of the actors that calls have created since the last staging."""
         self.calls_bytes = self.replies_bytes = self.tables_bytes = 0
         self.tables_changed = False
         self.epoch = 0
-        """Grows with each incarnation, also one that is restored into a cluster that counts them anew."""
+        """A number that grows with each incarnation, also with one that is restored into a cluster that counts them
+        anew."""
         self._change = Record()
         self._appended_bytes: int | None = None
-        """Since the last snapshot; None before the first."""
+        """The bytes appended since the last snapshot. None before the first snapshot."""
 
     @classmethod
     def restore(cls, records: Iterable[bytes]) -> DurableLog:
@@ -350,7 +353,7 @@ class DurableLog:
         self.add_reply(caller, key, reply)
 
     def set_caller(self, caller: CallerId, address: Address | None) -> None:
-        """None removes it."""
+        """Sets a caller's address. None removes the caller."""
         self._change.callers[caller] = address
         if address is None:
             self.callers.pop(caller, None)

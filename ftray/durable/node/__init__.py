@@ -1,1 +1,1 @@
-"""Copies of durable actors' state: in memory, on a head's disk, and their repair."""
+"""A raylet as a state replica: its copies of durable actors' state, their files on a head, and their maintenance."""

@@ -1,4 +1,4 @@
-"""Looks after the copies that no worker is writing: drops those that are not needed, and repairs the others.
+"""Maintains the copies that no worker is writing: drops those that are not needed, and repairs the others.
 
 Role: shell, under the reactor's lock, and a `Drainable`. A running actor repairs its own copies. For one that waits for
 a node or a worker, a replica does so: it reads and writes the state like an incarnation that takes no calls.
@@ -40,7 +40,7 @@ DRAINING_REVIEW_MS = 200.0
 REPAIR_AFTER_MS = 300.0
 """An actor usually restarts sooner, and then needs no repair."""
 REPAIR_PAUSE_MS = 10_000.0
-"""Between repairs that have not helped, unless the nodes change."""
+"""The pause between repairs that have not helped, unless the nodes change."""
 
 
 def replica_candidates(
@@ -60,7 +60,7 @@ def replica_candidates(
     return ReplicaCandidates(others, wanted, gcs.heads)
 
 
-class _Kept(msgspec.Struct, eq=False):
+class _CopyStatus(msgspec.Struct, eq=False):
     directory: Directory
     actor: ActorRecord | None = None
     timer: Timer | None = None
@@ -68,12 +68,13 @@ class _Kept(msgspec.Struct, eq=False):
     pause_ms: float = REVIEW_MS.first
     repair: Repair | None = None
     repair_ms: float = 0.0
-    """No repair starts earlier."""
+    """The earliest time at which a repair may start."""
     repaired_ms: float = -REPAIR_PAUSE_MS
 
 
 class CopyMaintenance:
-    """`stays(node_id)` says whether another live node may keep copies."""
+    """Drops or repairs the copies that no worker is writing. `stays(node_id)` says whether another live node may keep
+    copies."""
 
     def __init__(
         self,
@@ -87,12 +88,12 @@ class CopyMaintenance:
     ) -> None:
         self._reactor = reactor
         self._info = info
-        self._status = status
+        self._node_status = status
         self._gcs = gcs
         self._peers = peers
         self._replica = replica
         self._stays = stays
-        self._kept: dict[bytes, _Kept] = {}
+        self._statuses: dict[bytes, _CopyStatus] = {}
         self._postponed: dict[bytes, None] = {}
         """The actors whose repairs wait for memory."""
         self._watch = gcs.watch((Table.ACTORS,), (), self._on_actor)
@@ -101,7 +102,7 @@ class CopyMaintenance:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def on_added(self, actor_id: bytes) -> None:
-        self._kept[actor_id] = _Kept(Directory(self._gcs, actor_id, self._info.raylet_endpoint))
+        self._statuses[actor_id] = _CopyStatus(Directory(self._gcs, actor_id, self._info.raylet_endpoint))
         self._gcs.add_watch_key(self._watch, actor_id)
 
     def on_unused(self, actor_id: bytes) -> None:
@@ -109,7 +110,7 @@ class CopyMaintenance:
         if not copy.parts and not copy.problem:
             self._drop(actor_id)
         else:
-            self._kept[actor_id].repair_ms = self._reactor.now_ms() + REPAIR_AFTER_MS
+            self._statuses[actor_id].repair_ms = self._reactor.now_ms() + REPAIR_AFTER_MS
             self._review_soon(actor_id)
 
     def on_nodes_changed(self, *event: object) -> None:
@@ -118,16 +119,16 @@ class CopyMaintenance:
 
     def _react_to_nodes(self) -> None:
         self._replica.announce_candidates()
-        for actor_id, kept in self._kept.items():
-            kept.repaired_ms = -REPAIR_PAUSE_MS
+        for actor_id, status in self._statuses.items():
+            status.repaired_ms = -REPAIR_PAUSE_MS
             self._review_soon(actor_id)
 
     def _on_actor(self, change: Change) -> None:
-        kept = self._kept.get(change.key)
+        status = self._statuses.get(change.key)
         session = self._replica.sessions.get(change.key)
-        if kept is None:
+        if status is None:
             return
-        actor = kept.actor = change.record if isinstance(change.record, ActorRecord) else None
+        actor = status.actor = change.record if isinstance(change.record, ActorRecord) else None
         if actor is not None and session is not None and not records.may_write(actor, session.tag[0]):
             # A machine without power never closes its links.
             reason = "the actor has ended" if actor.state is ActorState.DEAD else SUPERSEDED
@@ -137,92 +138,96 @@ class CopyMaintenance:
     # --- reviews -----------------------------------------------------------------------------------------------------
 
     def _review_soon(self, actor_id: bytes) -> None:
-        if (kept := self._kept.get(actor_id)) is not None and actor_id not in self._replica.sessions:
-            kept.pause_ms = REVIEW_MS.first
-            if not kept.reviewing:
-                self._schedule(kept, 0.0)
+        if (status := self._statuses.get(actor_id)) is not None and actor_id not in self._replica.sessions:
+            status.pause_ms = REVIEW_MS.first
+            if not status.reviewing:
+                self._schedule(status, 0.0)
 
-    def _schedule(self, kept: _Kept, delay_ms: float) -> None:
-        if kept.timer is not None:
-            kept.timer.cancel()
-        kept.timer = self._reactor.call_later(delay_ms, partial(self._review, kept))
+    def _schedule(self, status: _CopyStatus, delay_ms: float) -> None:
+        if status.timer is not None:
+            status.timer.cancel()
+        status.timer = self._reactor.call_later(delay_ms, partial(self._review, status))
 
-    def _review(self, kept: _Kept) -> None:
+    def _review(self, status: _CopyStatus) -> None:
         def on_actor(actor: ActorRecord | None) -> None:
-            decide = partial(self._decide, kept, actor)
-            kept.directory.read_replicas(decide, lambda error: decide(None, readable=False))
+            decide = partial(self._decide, status, actor)
+            status.directory.read_replicas(decide, lambda error: decide(None, readable=False))
 
-        if kept.directory.actor_id not in self._replica.sessions:
-            kept.reviewing = True
-            kept.directory.read_actor(on_actor)
+        if status.directory.actor_id not in self._replica.sessions:
+            status.reviewing = True
+            status.directory.read_actor(on_actor)
 
     def _decide(
-        self, kept: _Kept, actor: ActorRecord | None, replicas: ReplicaSet | None, readable: bool = True
+        self, status: _CopyStatus, actor: ActorRecord | None, replicas: ReplicaSet | None, readable: bool = True
     ) -> None:
-        actor_id = kept.directory.actor_id
-        kept.reviewing = False
+        actor_id = status.directory.actor_id
+        status.reviewing = False
         copy = self._replica.copies[actor_id]
         if actor_id in self._replica.sessions:
             return
         if actor is None or records.is_over(actor) or is_obsolete(copy, replicas):
             self._drop(actor_id)
             return
-        self._schedule(kept, min(kept.pause_ms, DRAINING_REVIEW_MS) if self._status.draining else kept.pause_ms)
-        kept.pause_ms = REVIEW_MS.after(kept.pause_ms)
+        self._schedule(
+            status, min(status.pause_ms, DRAINING_REVIEW_MS) if self._node_status.draining else status.pause_ms
+        )
+        status.pause_ms = REVIEW_MS.after(status.pause_ms)
         # A process that is being stopped may still change its replicas, which a repair's record would hide.
-        if readable and copy.parts and actor.leftover is None and self._needs_repair(kept, replicas):
+        if readable and copy.parts and actor.leftover is None and self._needs_repair(status, replicas):
             rank = records.repair_rank(
                 actor.incarnation, self._info.node_id, max(copy.fence[0], replicas.rank if replicas else b"")
             )
-            if rank is not None and self._reserve_memory(kept, copy.size_bytes):
+            if rank is not None and self._reserve_memory(status, copy.size_bytes):
                 try:
                     from ftray.durable.replication.repair import (
                         Repair,  # Few nodes need it, and each import delays `init`.
                     )
                 except OSError:  # No descriptor is left. The next review tries again.
-                    self._replica.room.extra_bytes.pop(kept, None)
+                    self._replica.room.extra_bytes.pop(status, None)
                     return
-                kept.repaired_ms = self._reactor.now_ms()
+                status.repaired_ms = self._reactor.now_ms()
                 directory = Directory(self._gcs, actor_id, self._info.raylet_endpoint)
-                on_freed = partial(self._release_memory, kept)
-                kept.repair = Repair(self._reactor, directory, self._info.node_id, rank, actor.detached, copy, on_freed)
+                on_freed = partial(self._release_memory, status)
+                status.repair = Repair(
+                    self._reactor, directory, self._info.node_id, rank, actor.detached, copy, on_freed
+                )
 
-    def _reserve_memory(self, kept: _Kept, size_bytes: int) -> bool:
+    def _reserve_memory(self, status: _CopyStatus, size_bytes: int) -> bool:
         """A repair reads the state into memory once more. If that does not fit, it waits for the other repairs."""
         room = self._replica.room
         if size_bytes <= SMALL_BYTES:
             return True
-        is_alone = not any(isinstance(each, _Kept) for each in room.extra_bytes)
+        is_alone = not any(isinstance(each, _CopyStatus) for each in room.extra_bytes)
         if not is_alone and room.used_bytes + size_bytes > self._replica.budget_bytes:
-            self._postponed[kept.directory.actor_id] = None
+            self._postponed[status.directory.actor_id] = None
             return False
-        room.extra_bytes[kept] = size_bytes
+        room.extra_bytes[status] = size_bytes
         return True
 
-    def _release_memory(self, kept: _Kept) -> None:
-        self._replica.room.extra_bytes.pop(kept, None)
+    def _release_memory(self, status: _CopyStatus) -> None:
+        self._replica.room.extra_bytes.pop(status, None)
         while self._postponed:
             self._review_soon(self._postponed.popitem()[0])
 
-    def _needs_repair(self, kept: _Kept, replicas: ReplicaSet | None) -> bool:
+    def _needs_repair(self, status: _CopyStatus, replicas: ReplicaSet | None) -> bool:
         now_ms = self._reactor.now_ms()
         own = self._info.node_id
         alive = self._peers.alive
-        if now_ms < kept.repair_ms or (kept.repair is not None and not kept.repair.ended):
+        if now_ms < status.repair_ms or (status.repair is not None and not status.repair.ended):
             return False
-        if self._status.draining:
+        if self._node_status.draining:
             return True
-        if replicas is None or now_ms < kept.repaired_ms + REPAIR_PAUSE_MS or not any(map(self._stays, alive)):
+        if replicas is None or now_ms < status.repaired_ms + REPAIR_PAUSE_MS or not any(map(self._stays, alive)):
             return False
         return lacks_nodes(replicas, lambda node_id: node_id == own or (node_id in alive and self._stays(node_id)))
 
     def _drop(self, actor_id: bytes) -> None:
-        kept = self._kept.pop(actor_id)
-        kept.directory.close()
-        if kept.timer is not None:
-            kept.timer.cancel()
-        if kept.repair is not None:
-            kept.repair.end()
+        status = self._statuses.pop(actor_id)
+        status.directory.close()
+        if status.timer is not None:
+            status.timer.cancel()
+        if status.repair is not None:
+            status.repair.end()
         self._gcs.remove_watch_key(self._watch, actor_id)
         self._replica.drop(actor_id)
 
@@ -237,7 +242,9 @@ class CopyMaintenance:
             ends = actor is not None and actor.job_id in ending_jobs and not actor.detached
             return not ends and bool(self._replica.copies[actor_id].parts)
 
-        return here._replace(states=sum(is_needed(actor_id, kept.actor) for actor_id, kept in self._kept.items()))
+        return here._replace(
+            states=sum(is_needed(actor_id, status.actor) for actor_id, status in self._statuses.items())
+        )
 
     def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: object) -> None:
         """Writers and repairs move the copies by themselves."""

@@ -1,4 +1,4 @@
-"""A raylet as a state replica: it holds copies of durable actors' state, and serves their readers and writers.
+"""A raylet as a state replica: it stores copies of durable actors' state, and serves their readers and writers.
 
 Role: shell, under the reactor's lock. `durable/replication/copies.py` has the rules for one copy. A copy has at most
 one reader or writer. While it has none, `maintenance.py` decides whether it stays.
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 COPY_ID_BYTES = 8
 ACTOR_ID_BYTES_MAX = 64
 TRIM_BYTES = 4 << 20
-"""Parts are too small for the C library to return their memory by itself."""
+"""Freeing this many bytes trims the heap. Parts are too small for the C library to return their memory by itself."""
 PROGRESS_BYTES = 32 << 10
 """A long commit is acknowledged along the way, since the writer's pings wait behind it."""
 RESERVED_MS = 10_000.0
@@ -62,15 +62,18 @@ class HeadDirectory(NamedTuple):
 class _Session:
     """The `peer` of a link that reads or writes a copy."""
 
-    __slots__ = ("acked", "copy", "held", "link", "tag", "to_disk", "unreported")
+    __slots__ = ("acked", "committed", "copy", "link", "tag", "to_disk", "unreported")
 
     def __init__(self, link: Link, copy: Copy, tag: Tag, to_disk: bool) -> None:
         self.link = link
         self.copy = copy
         self.tag = tag
         self.to_disk = to_disk
-        self.held = self.acked = self.unreported = 0
-        """The last commit that is held. It is acknowledged at once, unless a backup has paused that."""
+        self.committed = 0
+        """The number of the last commit that the copy has, on disk too if required. It is acknowledged at once, unless
+        a backup has paused that."""
+        self.acked = 0
+        self.unreported = 0
 
     @property
     def is_local(self) -> bool:
@@ -86,7 +89,8 @@ class _Peek(NamedTuple):
 
 
 class StateReplica:
-    """`candidates()` names the nodes that could be further replicas for this node's actors."""
+    """The copies of actor state on this node, and the sessions of their readers and writers. `candidates()` names the
+    nodes that could be further replicas for this node's actors."""
 
     def __init__(
         self,
@@ -139,7 +143,8 @@ class StateReplica:
         ]
 
     def gain_directory(self, directory: HeadDirectory) -> None:
-        """For a head that had none. Its writers connect anew, and then have their copies written there."""
+        """Starts to use a directory on a head that had none. Its writers connect anew, and then have their copies
+        written there."""
         self._open(directory)
         for link in list(self._links):
             link.close("this head has a directory now")
@@ -188,7 +193,8 @@ class StateReplica:
         return chosen or state_memory_bytes(self._info.memory_bytes, self._info.arena_bytes)
 
     def _loadable_bytes(self) -> int:
-        """A file may be the only copy, so it may also take the memory that the object store could need."""
+        """Returns how much memory may be loaded from files. A file may be the only copy, so it may also take the memory
+        that the object store could need."""
         return max(self.budget_bytes, state_memory_bytes(self._info.memory_bytes, 0)) - self.room.used_bytes
 
     def _on_freed(self, size_bytes: int) -> None:
@@ -237,7 +243,7 @@ class StateReplica:
                 self.refuse(session.link, self._out_of_memory(), is_full=True)
 
     def _on_rewritten(self, session: _Session) -> None:
-        """A commit of several parts has taken effect."""
+        """Accounts for a commit of several parts that has taken effect."""
         if not (replaced_bytes := self.room.extra_bytes.pop(session.link)):
             return
         for link, peek in self._peeks.items():
@@ -309,7 +315,7 @@ class StateReplica:
         self.on_closed(link, reason)
 
     def _begin(self, link: Link, copy: Copy, tag: Tag, to_disk: bool = False) -> bool:
-        """Gives the link the copy for itself, unless it is fenced."""
+        """Gives a link exclusive access to a copy, unless the link is fenced."""
         if len(tag[0]) != RANK_BYTES:
             raise ProtocolError("the rank of a durable actor's reader or writer is invalid")
         if tag < copy.fence:
@@ -345,7 +351,8 @@ class StateReplica:
                 self._services.start(self._reread, self._files, copy)
 
     async def _reread(self, files: StateFiles, copy: Copy) -> None:
-        """The disk may have recovered, or someone has repaired the file. The next reader then finds the state."""
+        """Reads an unreadable file again. The disk may have recovered, or someone has repaired the file. The next
+        reader then finds the state."""
         async with self._one_reread:
             found = await files.read(copy.actor_id, copy.copy_id, self._loadable_bytes())
             with self._services.locked():
@@ -375,8 +382,8 @@ class StateReplica:
         links = self._pauses.get(actor_id, set())
         links.discard(link)
         if not links and self._pauses.pop(actor_id, None) is not None:
-            if (session := self.sessions.get(actor_id)) is not None and session.held > session.acked:
-                self._acknowledge(session, session.held)
+            if (session := self.sessions.get(actor_id)) is not None and session.committed > session.acked:
+                self._acknowledge(session, session.committed)
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -395,7 +402,7 @@ class StateReplica:
         session: _Session | None = link.peer
         has_data = message.flags or payload
         if not (has_data or message.number):
-            link.send(h.StateAck(session.acked if session is not None else 0))
+            _answer_ping(link)
             return
         if session is None or not session.tag[1]:
             raise ProtocolError("a part of an actor's state must follow WriteState")
@@ -413,9 +420,7 @@ class StateReplica:
         if (after := needed if parts is None else copy.size_bytes) != before:
             room.on_resized(before, after)
         if parts is None:
-            room.extra_bytes[link] = copy.used_bytes - needed
-            if needed > SMALL_BYTES and room.used_bytes > self.budget_bytes and not session.is_local:
-                why = self._out_of_memory()
+            why = self._account_incomplete(session, needed, why)
         elif link in room.extra_bytes:
             self._on_rewritten(session)
         if why:
@@ -423,15 +428,25 @@ class StateReplica:
         elif parts is not None and not session.to_disk:
             self._acknowledge(session, message.number)
         else:
-            session.unreported += len(payload)
-            if session.unreported >= PROGRESS_BYTES:
-                session.unreported = 0
-                link.send(h.StateAck(session.acked))
+            self._report_progress(session, len(payload))
             if parts is not None and self._files is not None:
                 self._files.write(copy, parts)
 
+    def _account_incomplete(self, session: _Session, needed_bytes: int, refusal: str) -> str:
+        """Counts the memory of a commit that lacks parts. Returns a refusal for lack of memory, or else `refusal`."""
+        self.room.extra_bytes[session.link] = session.copy.used_bytes - needed_bytes
+        if needed_bytes > SMALL_BYTES and self.room.used_bytes > self.budget_bytes and not session.is_local:
+            return self._out_of_memory()
+        return refusal
+
+    def _report_progress(self, session: _Session, received_bytes: int) -> None:
+        session.unreported += received_bytes
+        if session.unreported >= PROGRESS_BYTES:
+            session.unreported = 0
+            session.link.send(h.StateAck(session.acked))
+
     def _acknowledge(self, session: _Session, number: int) -> None:
-        session.held = number
+        session.committed = number
         if session.copy.actor_id not in self._pauses:
             session.acked = number
             session.link.send(h.StateAck(number))
@@ -447,6 +462,11 @@ class StateReplica:
     def _on_write_failed(self, copy: Copy, tag: Tag, reason: str) -> None:
         if (session := self._writer(copy, tag)) is not None:
             self.refuse(session.link, reason)
+
+
+def _answer_ping(link: Link) -> None:
+    session: _Session | None = link.peer
+    link.send(h.StateAck(session.acked if session is not None else 0))
 
 
 def _send(link: Link, parts: list[Part], number: int) -> None:

@@ -18,13 +18,14 @@ from ftray.history.events import clip
 
 
 class StartFailures:
-    """`done()` is called when the GCS has answered the report."""
+    """Reports failed starts to the GCS. `done()` is called when the GCS has answered the report."""
 
     def __init__(self, gcs: GcsClient) -> None:
         self._gcs = gcs
 
     def report(self, death: ActorDied, done: Callable[[], None]) -> None:
-        """`death` is the report for an actor that has no saved state."""
+        """Reports a failed start, as a failed load if a saved state may exist. `death` is the report for an actor that
+        has no saved state."""
 
         def on_known(has_state: bool) -> None:
             if has_state:

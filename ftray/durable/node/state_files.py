@@ -40,7 +40,8 @@ FOLDER = "actors"
 SUFFIX = ".state"
 NEW_SUFFIX = ".new"
 IO_BYTES = 1 << 20
-SLACK_BYTES, GROWTH_MAX = 1 << 20, 3
+SLACK_BYTES = 1 << 20
+GROWTH_MAX = 3
 """A file is compacted when it exceeds this many times its state, plus the slack."""
 STALE_SHARE = 32
 """The old snapshots in all files may take this fraction of the free space."""
@@ -48,10 +49,10 @@ STALE_SHARE = 32
 
 class _File(msgspec.Struct, eq=False):
     copy: Copy | None = None
-    """None: the file is to be removed."""
+    """The copy that the file stores. None means that the file is to be removed."""
     pending: list[Commit] = []
     tag: Tag | None = None
-    """That of the file's header; None if the file must be replaced."""
+    """The tag in the file's header. None if the file must be replaced."""
     length: int = 0
     state_bytes: int = 0
     """The size of the newest state in the file."""
@@ -67,7 +68,8 @@ class _Job(NamedTuple):
 
 
 class StateFiles:
-    """`on_synced(copy, tag, number)` and `on_failed(copy, tag, reason)` report writes, under the reactor's lock."""
+    """The files of the actor states on this head. `on_synced(copy, tag, number)` and `on_failed(copy, tag, reason)`
+    report writes, under the reactor's lock."""
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class StateFiles:
         return list(found)
 
     async def load(self, actor_id: bytes, copy_id: bytes, size_bytes_max: int) -> Copy:
-        """As `read`, and takes charge of the file."""
+        """Reads a file as `read` does, and manages the file from now on."""
         file = self._open[actor_id] = _File()
         with contextlib.suppress(OSError):
             await self._services.in_thread_when_possible(self._files.unlink, self._path(actor_id, NEW_SUFFIX))
@@ -121,11 +123,13 @@ class StateFiles:
         return copy
 
     async def read(self, actor_id: bytes, copy_id: bytes, size_bytes_max: int) -> Copy:
-        """A copy that cannot be read or is too large is empty, has a `problem`, and takes the given id."""
+        """Reads a copy from its file. A copy that cannot be read or is too large is empty, has a `problem`, and takes
+        the given id."""
         try:
             return await self._services.in_thread_when_possible(self._read, actor_id, size_bytes_max)
         except (OSError, ValueError, MemoryError) as error:
-            copy, damaged = Copy(actor_id, copy_id), isinstance(error, file_format.DamagedFileError)
+            copy = Copy(actor_id, copy_id)
+            damaged = isinstance(error, file_format.DamagedFileError)
             copy.problem = f"the file {self._path(actor_id)} {'is damaged' if damaged else 'is unreadable'}: {error}"
             copy.may_recover = not damaged and not isinstance(error, FileNotFoundError)
             log.warning("%s", copy.problem)
@@ -155,7 +159,7 @@ class StateFiles:
     # --- under the reactor's lock ------------------------------------------------------------------------------------
 
     def write(self, copy: Copy, parts: list[Part]) -> None:
-        """The copy has just taken this commit."""
+        """Writes a commit that the copy has just taken."""
         file = self._open.get(copy.actor_id)
         if file is None:
             file = self._open[copy.actor_id] = _File()
@@ -221,7 +225,8 @@ class StateFiles:
         return ""
 
     def _next_job(self, actor_id: bytes, file: _File) -> _Job:
-        copy, commits, file.pending = file.copy, file.pending, []
+        copy = file.copy
+        commits, file.pending = file.pending, []
         if copy is None:
             return _Job(partial(self._unlink, actor_id))
         if file.tag == copy.tag and file.length <= GROWTH_MAX * copy.size_bytes + SLACK_BYTES:
@@ -245,7 +250,7 @@ class StateFiles:
         return self._shortage(self._open.get(actor_id) or _File(), size_bytes, True, size_bytes)
 
     def _free_bytes(self) -> int | None:
-        """None if the file system does not say. A write then finds out."""
+        """Returns the free disk space, or None if the file system does not report it. A write then finds out."""
         path = str(self._folder.parent)
         try:
             free = system.free_disk_bytes(path)
@@ -315,7 +320,7 @@ class StateFiles:
                 self._has_folder = True
 
     def _write_records(self, fd: int, commits: Iterable[Commit], offset: int) -> int:
-        """Returns the new length."""
+        """Writes the records of these commits, and returns the file's new length."""
         batch = bytearray()
         for record in file_format.records(commits, offset):
             batch += record

@@ -1,1 +1,1 @@
-"""What the pickle of a durable actor's state keeps beyond plain pickle, and warnings about the rest."""
+"""Pickles a durable actor's state, keeps more than plain pickle would, and warns of what a restart would lose."""

@@ -33,9 +33,10 @@ from ftray.serialization.reductions import PROTOCOL
 
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"
-"""Precedes the pickle of just `__dict__`, which is five times as fast for an instance that has only numbers."""
+"""The prefix of a pickle of just `__dict__`, which is five times as fast for an instance that has only numbers."""
 _WARNED = b"warned"
-"""Ends the checksums of the warnings that were given, which follow the pickle so that no restart repeats them."""
+"""The suffix after the checksums of the warnings that were given. They follow the pickle, so that no restart repeats a
+warning."""
 _NUMBERS = frozenset((type(None), bool, int, float))
 _HOOKS = frozenset((
     "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__getnewargs_ex__", "__new__",
@@ -89,10 +90,10 @@ class _StateUnpickler(pickle.Unpickler):
 
 
 class StateCodec:
-    """For the instances of one class, in one thread at a time."""
+    """Pickles and loads the instances of one class, in one thread at a time."""
 
     def __init__(self, cls: type, bytes_max: int, warns: bool = True) -> None:
-        """Create it before the constructor runs. `warns`: it logs what a restart would lose."""
+        """Create the codec before the actor's constructor runs. `warns`: it logs what a restart would lose."""
         self._cls = cls
         self._bytes_max = bytes_max
         self._warns = warns
@@ -138,7 +139,8 @@ class StateCodec:
     def load(
         self, data: bytes, on_ref: Callable[..., Any] | None = None, find: Callable[[str, str], Any] | None = None
     ) -> Any:
-        """Propagates the errors of `__setstate__`. `find(module, name)` replaces the import of other globals."""
+        """Loads an instance. Propagates the errors of `__setstate__`. `find(module, name)` replaces the import of other
+        globals."""
         instance: Any
         if data.startswith(_ATTRIBUTES):
             instance = self._cls.__new__(self._cls)  # type: ignore[call-overload]

@@ -44,12 +44,14 @@ log = logging.getLogger("ftray.durable")
 
 WARNINGS_MAX = 20
 EARLY_COMMITS = 16
-"""Each of these is checked."""
+"""The number of first commits that are all checked."""
 PAUSE_MIN_COMMITS = 100
 WATCHED_MAX = 16
-"""So many mutable values are looked at in each commit; any others on the schedule."""
-ITEMS_MAX, DEPTH_MAX, BYTES_MAX = 64, 3, 4 << 10
-"""Of a fingerprint."""
+"""The number of mutable values that each commit looks at. The others are checked on the schedule."""
+ITEMS_MAX = 64
+DEPTH_MAX = 3
+BYTES_MAX = 4 << 10
+"""The limits of a fingerprint."""
 
 _CONTAINERS = (list, dict, set, deque, bytearray, array.array)
 _RESTORERS = ("__setstate__", "__reduce__", "__reduce_ex__")
@@ -60,7 +62,8 @@ _IN_STATE = "Keep the value in an attribute of `self`, or set it again in `__set
 
 
 class Audit:
-    """For one actor. It takes the present variables and threads as those that a restart brings back."""
+    """Finds what a restart of one actor would lose. It takes the present variables and threads as those that a restart
+    brings back."""
 
     def __init__(self, cls: type, reach: Reach, reported: set[int]) -> None:
         self._cls = cls
@@ -84,7 +87,7 @@ class Audit:
         self._aliases: dict[tuple[str, str, str], str] = {}
         """The paths of variables' values that are in the state, and harmless unless they change."""
         self._losses: dict[str, int] = {}
-        """For each text, the commit until which such losses are not looked at again."""
+        """For each text of a loss, how many such losses have been looked at."""
         self._fingerprints = {key: self._fingerprint(each.value) for key, each in self._variables.items()}
         self._former_threads = {thread for thread, _ in background.threads(self._user)}
         self._watch()
@@ -131,7 +134,8 @@ class Audit:
                 self._due = self._commits + pause
         except Exception:  # Inspecting the user's objects may run their code.
             log.debug("the state of %s cannot be checked", self._cls.__name__, exc_info=True)
-            self._due, self._signs = self._commits + PAUSE_MIN_COMMITS, self._cheap_signs()
+            self._due = self._commits + PAUSE_MIN_COMMITS
+            self._signs = self._cheap_signs()
 
     def _warn(self, key: object, text: str) -> None:
         checksum = zlib.crc32(ascii(key).encode())
@@ -142,7 +146,8 @@ class Audit:
     # --- the findings ------------------------------------------------------------------------------------------------
 
     def _check_losses(self, instance: Any, losses: Sequence[Loss]) -> None:
-        """Finding paths is costly, so a kind of loss is looked at again only if there are more of it."""
+        """Warns of the losses that the pickler has reported. Finding paths is costly, so a kind of loss is looked at
+        again only if there are more of it."""
         by_text: dict[str, list[Loss]] = {}
         for loss in losses:
             by_text.setdefault(loss.text, []).append(loss)
@@ -201,15 +206,16 @@ class Audit:
             found += [("task", *each) for each in sorted(background.tasks(), key=lambda each: each[1])]
         self._work += threading.active_count()
         for kind, runner, name in found:
-            holders = [key for key, value in getattr(instance, "__dict__", {}).items() if value is runner]
-            label = f"the {kind} self.{holders[0]}" if holders else f"a {kind}"
+            attributes = [key for key, value in getattr(instance, "__dict__", {}).items() if value is runner]
+            label = f"the {kind} self.{attributes[0]}" if attributes else f"a {kind}"
             text = f"{label} runs {name}, and a restart does not start it again. Start it in `__setstate__` too."
             self._warn((kind, name), text)
 
     # --- values ------------------------------------------------------------------------------------------------------
 
     def _is_mutable(self, value: Any) -> bool:
-        """Whether it is a container, an array or an instance of the user's. Objects of libraries manage themselves."""
+        """Whether a value is a container, an array or an instance of one of the user's classes. Objects of libraries
+        manage themselves."""
         kind = type(value)
         if issubclass(kind, _CONTAINERS) or kind is itertools.count or _is_array(value):
             return True

@@ -15,7 +15,7 @@ from ftray.durable.pickling.variables import UserCode, functions_in, is_library_
 
 
 def threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
-    """Each such thread, and the name of what it runs."""
+    """Yields each thread that the user's code has started, and the name of what it runs."""
     for thread in threading.enumerate():
         state = vars(thread)
         target: Any = state.get("function") if isinstance(thread, threading.Timer) else state.get("_target")
@@ -30,7 +30,7 @@ def threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
 
 
 def tasks() -> Iterator[tuple[Any, str]]:
-    """Each unfinished task of the user's on this thread's asyncio loop, and the name of what it runs."""
+    """Yields each of the user's unfinished tasks on this thread's asyncio loop, and the name of what it runs."""
     asyncio = sys.modules.get("asyncio")
     if asyncio is None:
         return

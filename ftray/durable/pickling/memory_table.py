@@ -30,7 +30,7 @@ from ftray.durable.pickling.reductions import Reduced, method
 from ftray.serialization.reductions import Call
 
 TABLE = object()
-"""Stands for the table. The pickler's memo has it from the start."""
+"""A placeholder for the table of views. The pickler's memo has it from the start."""
 LARGE_BYTES = 64 << 10
 """From this size on, the pickler hands a bytearray to its file as it is."""
 ALIGNMENT_MAX = 16
@@ -87,7 +87,7 @@ class View:
         return prod(self.shape) * self.item_bytes
 
     def alone(self) -> Any:
-        """What loads as the value, with memory of its own."""
+        """Returns an object that loads as the value, with memory of its own."""
         raise NotImplementedError
 
     def within(self, block: Block, offset: int) -> tuple[Any, ...]:
@@ -115,7 +115,7 @@ class Block:
 
     def __init__(self, buffer: Any, data: memoryview | None = None) -> None:
         self.buffer = buffer
-        """What loads as the memory."""
+        """An object that loads as the memory."""
         self.data = data
         """The bytes, if all views are of one kind, which may then load them in its own way."""
         self.forms: dict[str, Any] = {}
@@ -151,13 +151,13 @@ def root_of(value: Any) -> Any:
         value = base
 
 
-def _count_with_one_holder() -> int:
-    holder = [bytearray()]
-    root = holder[0]
+def _count_with_one_referrer() -> int:
+    referrer = [bytearray()]
+    root = referrer[0]
     return sys.getrefcount(root)
 
 
-ONE_HOLDER = _count_with_one_holder()
+SINGLE_REFERRER_COUNT = _count_with_one_referrer()
 """The reference count of a local variable's value to which one other object refers."""
 
 
@@ -168,7 +168,7 @@ class MemoryTable:
         self.arrays: tuple[Callable[[Any], tuple[int, int]], Callable[[Any], View]] | None = None
         """The bounds and the view of an entry that is a numpy array."""
         self.reducers: dict[type, Callable[[Any], Any]] = dict(copyreg.dispatch_table)
-        """For the pickle of the table."""
+        """The reducers that the table is pickled with."""
         self._reset()
 
     def clear(self) -> None:
@@ -179,7 +179,7 @@ class MemoryTable:
         self.entries: list[Any] = []
         """Views, and numpy arrays that are best saved by numpy if they share nothing."""
         self.anchors: dict[int, Block] = {}
-        """By the id of the root."""
+        """The block of each anchor, by the id of its root."""
         self.written: dict[int, Any] = {}
         """Roots that are known to be in the state's own pickle, by id."""
         self.unsure: list[Any] = []
@@ -190,7 +190,7 @@ class MemoryTable:
         """Ids of values that may share memory only until one is written."""
         self.losses: list[Loss] = []
         self.stand_ins: dict[Any, Any] = {}
-        """What a library's reducer has met before in this state."""
+        """The objects that a library's reducer has already met in this state."""
         self.shares = False
         """Whether any entry may share memory."""
 
@@ -220,7 +220,7 @@ class MemoryTable:
         if type(root) is not bytearray and type(root) is not array.array:
             return None
         if id(root) not in self.anchors:
-            if sys.getrefcount(root) <= ONE_HOLDER:
+            if sys.getrefcount(root) <= SINGLE_REFERRER_COUNT:
                 return None
             if memoryview(root).nbytes >= LARGE_BYTES and id(root) not in self.written:
                 self.unsure.append(root)
@@ -232,7 +232,7 @@ class MemoryTable:
         return self.anchors[id(root)], address_of(root)
 
     def reduce_memoryview(self, view: memoryview) -> Any:
-        """NotImplemented for a view that cannot be rebuilt."""
+        """Reduces a memoryview, or returns NotImplemented for one that cannot be rebuilt."""
         if not view.nbytes:
             return NotImplemented
         self.note_foreign(view, not view.readonly)
@@ -255,7 +255,7 @@ class MemoryTable:
     # --- the table ---------------------------------------------------------------------------------------------------
 
     def table(self) -> list[Any]:
-        """What loads as the table, and before it the calls that fill its blocks."""
+        """Returns the objects that load as the table, followed by the calls that fill its blocks."""
         table = list(self.entries)
         steps = list[Call]()
         if not self.shares:

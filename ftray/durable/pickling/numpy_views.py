@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-from ftray.durable.pickling.memory_table import ONE_HOLDER, TABLE, Block, Loss, MemoryTable, View, root_of
+from ftray.durable.pickling.memory_table import SINGLE_REFERRER_COUNT, TABLE, Block, Loss, MemoryTable, View, root_of
 from ftray.durable.pickling.reductions import Reduced, followed_by, loaded_by, method
 from ftray.serialization.reductions import PROTOCOL, Call
 
@@ -34,7 +34,9 @@ log = logging.getLogger("ftray.durable")
 MAP_COPY_BYTES_MAX = 1 << 20
 _HOOKS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
 _MAP_ATTRIBUTES = ("_mmap", "filename", "offset", "mode")
-_C_ORDER, _CONTIGUOUS, _WRITABLE = 0x1, 0x3, 0x400
+_C_ORDER = 0x1
+_CONTIGUOUS = 0x3
+_WRITABLE = 0x400
 """Bits of an array's flags."""
 _WRITTEN_ROOTS = (bytearray, arrays.array, mmap.mmap, np.memmap)
 _ndarray: Any = np.ndarray
@@ -43,12 +45,13 @@ _DATA_OFFSET = object.__basicsize__
 
 
 def _address(array: Any) -> int:
-    """The first field of an array is part of numpy's binary interface. `array.ctypes.data` takes ten times as long."""
+    """Returns the address of an array's data. The first field of an array is part of numpy's binary interface.
+    `array.ctypes.data` takes ten times as long."""
     return _pointer_at(id(array) + _DATA_OFFSET).value
 
 
 def _bounds(array: Any) -> tuple[int, int]:
-    """Of a contiguous array."""
+    """Returns the start and end addresses of a contiguous array."""
     start = _pointer_at(id(array) + _DATA_OFFSET).value
     return start, start + array.nbytes
 
@@ -84,7 +87,7 @@ class _Array(View):
 
 
 def _is_writable(array: Any) -> bool:
-    """`flags.writeable` warns for the results of `broadcast_arrays`."""
+    """Reads the array's flag directly, because `flags.writeable` warns for the results of `broadcast_arrays`."""
     return bool(array.flags.num & _WRITABLE)
 
 
@@ -97,14 +100,15 @@ def _read_only(reduced: tuple[Any, Any]) -> tuple[Any, ...]:
 
 
 def _reduce_alone(array: Any) -> Any:
-    """Twice as fast as numpy's own reduction. The buffer loads as a bytearray, or as bytes if it is read-only."""
+    """Reduces an array that shares no memory, twice as fast as numpy's own reduction. The buffer loads as a bytearray,
+    or as bytes if it is read-only."""
     if array.flags.num & _C_ORDER and array.size and (dtype := array.dtype).kind in "biufc":
         return _ndarray, (array.shape, dtype, PickleBuffer(array))
     return array.__reduce_ex__(PROTOCOL)
 
 
 class Reducers:
-    """`keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
+    """The reducers for numpy's types. `keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
 
     def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
         self._table = table
@@ -138,7 +142,7 @@ class Reducers:
             kind = type(root)
             if kind is bytes or (kind is memoryview and root.readonly and type(root.obj) not in _WRITTEN_ROOTS):
                 flags |= _WRITABLE  # It can never be written, as after plain pickle: a stored object, say.
-            elif kind is not _ndarray and (kind is not bytearray or sys.getrefcount(root) > ONE_HOLDER):
+            elif kind is not _ndarray and (kind is not bytearray or sys.getrefcount(root) > SINGLE_REFERRER_COUNT):
                 kind = type(root_of(root))
                 del root  # `anchor_of` counts the references to it.
                 if kind is mmap.mmap:
@@ -152,7 +156,7 @@ class Reducers:
         return operator.getitem, (TABLE, len(table.entries) - 1)
 
     def _reduce_objects(self, array: Any) -> Any:
-        """For elements that the state's own pickle must save."""
+        """Reduces an array whose elements the state's own pickle must save."""
         table = self._table
         root = root_of(array)
         if root is array:
@@ -172,7 +176,7 @@ class Reducers:
         return reduced if _is_writable(array) else followed_by(reduced, array, [method(array, "setflags", False)])
 
     def _reduce_record(self, record: Any) -> Any:
-        """An item of a structured array is a view too."""
+        """Reduces an item of a structured array, which is a view too."""
         if record.base is None or record.dtype.names is None or record.dtype.hasobject:
             return NotImplemented
         return operator.getitem, (np.asarray(record), ())
@@ -196,7 +200,7 @@ class Reducers:
         return followed_by(reduced, array, steps) if steps else reduced
 
     def _reduce_mapped(self, array: Any, kind: type) -> Any:
-        """None if the array is to be saved as a copy."""
+        """Reduces a view of a mapped file. Returns None if the array is to be saved as a copy."""
         whole = array
         while whole is not None and not _is_whole_map(whole):
             whole = whole.obj if type(whole) is memoryview else getattr(whole, "base", None)

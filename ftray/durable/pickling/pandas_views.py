@@ -44,7 +44,8 @@ class Reducers:
         return followed_by(index.__reduce_ex__(PROTOCOL), index, steps)
 
     def _record(self, values: Any, references: Any) -> Call | None:
-        """What loads as the record of these values; None if no other pandas object shares them."""
+        """Returns an object that loads as pandas' record of these values, or None if no other pandas object shares
+        them."""
         if references is None or not references.has_reference():
             return None
         if not self._always and self._pandas.get_option("mode.copy_on_write") is not True:

@@ -17,7 +17,7 @@ _SECOND_ARGUMENT = Call(getattr, {}, "get")
 
 
 class Reduced:
-    """Loads as the given result of a `__reduce__`."""
+    """An object that is pickled with the given result of a `__reduce__`."""
 
     __slots__ = ("_reduced",)
 

@@ -74,7 +74,8 @@ class Sentinels:
             self._add(_MODULE, [global_of(space, name) for name, value in list(space.items()) if type(value) is kind])
 
     def reduce(self, value: Any, in_class: bool = False) -> Any:
-        """NotImplemented if it is no sentinel. `in_class`: it is a part of a class that is pickled by value."""
+        """Reduces a sentinel, or returns NotImplemented for any other value. `in_class`: it is a part of a class that
+        is pickled by value."""
         if id(value) not in self._names and type(value) is object and self._modules_searched != len(sys.modules):
             self._modules_searched = len(sys.modules)
             for module in sorted(sys.modules.keys() - {"__main__"}):

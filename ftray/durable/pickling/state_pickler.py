@@ -39,7 +39,7 @@ _DICT_VIEWS: dict[type, Any] = {MappingProxyType: MappingProxyType} | {
     for kind in (dict, OrderedDict)
     for name in ("keys", "values", "items")
 }
-"""What makes each type of view from its mapping."""
+"""The function that makes each type of view from its mapping."""
 
 
 class StateTooLargeError(SerializationError):
@@ -69,7 +69,7 @@ class _Sink:
 
 
 class _ClassPickler(ValuePickler):
-    """For a class that goes by value. Loading replaces its methods, which must keep the actor's sentinels."""
+    """Pickles a class that goes by value. Loading replaces its methods, which must keep the actor's sentinels."""
 
     def __init__(self, file: BytesIO, sentinels: Sentinels) -> None:
         super().__init__(file)
@@ -81,7 +81,7 @@ class _ClassPickler(ValuePickler):
 
 
 class StatePickler(ValuePickler):
-    """`stand_in` is the function that stands for the actor's class."""
+    """Pickles the states of one actor. `stand_in` is the function that stands for the actor's class."""
 
     def __init__(self, cls: type, stand_in: Callable[[], type], sentinels: Sentinels) -> None:
         self._table = MemoryTable()
@@ -105,7 +105,7 @@ class StatePickler(ValuePickler):
         self._known: dict[int, tuple[Any, Any]] = {id(operator.getitem): (operator.getitem, NotImplemented)}
         """Classes and their reductions, by identity."""
         self._reducers: dict[type, Reducer | None] = {Call: None}
-        """None leaves a type to pickle."""
+        """The reducer of each type. None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
         self._extras = True
         self._has_extras = False
@@ -149,7 +149,9 @@ class StatePickler(ValuePickler):
             if table.fixed:
                 table.table()  # for its losses
             return [self._start, _NO_TABLE, *sink.parts], list(refs)
-        state, room_bytes, sink.parts = sink.parts, sink.room_bytes, []
+        state = sink.parts
+        room_bytes = sink.room_bytes
+        sink.parts = []
         try:
             self._table_pickler.dump(table.table())
         finally:
@@ -223,7 +225,8 @@ class StatePickler(ValuePickler):
         return reduced
 
     def _with_shared_cells(self, closure: tuple[CellType, ...], reduced: tuple[Any, ...]) -> tuple[Any, ...]:
-        """cloudpickle creates each function with empty cells of its own, so closures would stop sharing variables."""
+        """Makes the closures in a state share their cells. cloudpickle creates each function with empty cells of its
+        own, so closures would stop sharing variables."""
         make, arguments, *rest = reduced
         cells = self._cells
 
@@ -235,7 +238,7 @@ class StatePickler(ValuePickler):
         return make, tuple(map(shared, arguments)), *rest
 
     def _dump_class(self, cls: type) -> bytes:
-        """References in it are pickled out of band."""
+        """Pickles a class by value. References in the class are pickled out of band."""
         outer, context.refs = context.refs, None
         try:
             _ClassPickler(file := BytesIO(), self._sentinels).dump(cls)
@@ -256,7 +259,7 @@ class StatePickler(ValuePickler):
         return NotImplemented
 
     def _reduce_dict_view(self, view: Any) -> Any:
-        """cloudpickle would make it a view of a copy."""
+        """Reduces a view of a dict, which cloudpickle would turn into a view of a copy."""
         (mapping,) = gc.get_referents(view)
         if not self._keeps_extra(view, "its link to the dict"):
             return NotImplemented

@@ -52,7 +52,7 @@ class _Tensor(View):
 
 
 class Reducers:
-    """`keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
+    """The reducers for tensors. `keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
 
     def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
         self._table = table

@@ -31,11 +31,11 @@ _CachedFunction = type(functools.cache(len))
 
 class Variable(NamedTuple):
     kind: str
-    """"global", "class attribute", "closure variable" or "default"."""
+    """One of "global", "class attribute", "closure variable" and "default"."""
     scope: str
     name: str
-    holder: Any
-    """A mapping, or a cell."""
+    container: Any
+    """The mapping or cell that has the value."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -44,9 +44,9 @@ class Variable(NamedTuple):
     @property
     def value(self) -> Any:
         if self.kind != "closure variable":
-            return self.holder.get(self.name, MISSING)
+            return self.container.get(self.name, MISSING)
         try:
-            return self.holder.cell_contents
+            return self.container.cell_contents
         except ValueError:
             return MISSING
 
@@ -59,13 +59,13 @@ def global_of(space: dict[str, Any], name: str) -> Variable:
 
 
 def attribute_of(cls: type, name: str) -> Variable:
-    """In the class that defines it, or else in `cls`."""
+    """Returns the attribute as a variable of the class that defines it, or else of `cls`."""
     owner = next((each for each in cls.__mro__ if name in vars(each)), cls)
     return Variable("class attribute", owner.__name__, name, vars(owner))
 
 
 def closure_of(function: FunctionType) -> dict[str, Variable]:
-    """Without the cells that the compiler adds, such as `__classdict__`."""
+    """Returns a function's closure variables, without the cells that the compiler adds, such as `__classdict__`."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or ())
     scope = function.__qualname__.rpartition(".<locals>")[0]
     return {name: Variable("closure variable", scope, name, cell) for name, cell in cells if name[:2] != "__"}

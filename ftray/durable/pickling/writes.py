@@ -57,8 +57,8 @@ def _chains(code: CodeType) -> list[Chain]:
 
 
 class Writes:
-    """For the functions of an actor's class. `own` has the instance's attributes; `is_mutable` selects the values whose
-    changes count."""
+    """Finds the variables that the functions of an actor's class write. `own` has the instance's attributes;
+    `is_mutable` selects the values whose changes count."""
 
     def __init__(self, cls: type, own: Container[str], is_mutable: Callable[[Any], bool]) -> None:
         self._cls = cls
@@ -92,11 +92,15 @@ class Writes:
             value = _INSTANCE if name == "self" else self._cls
         else:
             return None
+        return self._follow(rest, variable, value, assigned)
+
+    def _follow(self, rest: Chain, variable: Variable | None, value: Any, assigned: set[str]) -> Variable | None:
+        """Applies the operations to a variable's value, and returns the variable that they write, if any."""
         if len(rest) > 1 and rest[-1][0] in _SETS and rest[-2][1] == rest[-1][1]:  # as in `a.b += 1`
             del rest[-2]
         for (operation, name), (following, _) in pairwise([*rest, ("", None)]):
-            if type(value).__name__ == "ActorClass" and variable is not None and variable.name == self._cls.__name__:
-                value = self._cls  # In its methods, the name of a decorated class means the decorator's result.
+            if self._is_decorated_class(variable, value):
+                value = self._cls
             if operation == "CALL":
                 return None
             if value is _INSTANCE:
@@ -116,6 +120,10 @@ class Writes:
             elif name in _MUTATORS and following == "CALL":
                 return None if self._user.has_class(type(value)) else variable
         return None
+
+    def _is_decorated_class(self, variable: Variable | None, value: Any) -> bool:
+        """In the actor's methods, the name of its class means the result of the `remote` decorator."""
+        return type(value).__name__ == "ActorClass" and variable is not None and variable.name == self._cls.__name__
 
     def _variable_in(self, scope: Any, name: str | None) -> Variable | None:
         if name is None:

@@ -1,1 +1,1 @@
-"""The copies of durable actors' state: what state replicas keep, and the client that reads and writes them."""
+"""The replication of durable actors' state: a copy, its file format, and the clients that read and write copies."""

@@ -28,12 +28,12 @@ STABLE_RETRY_MS = Backoff(5_000.0, 120_000.0)
 class Failure(enum.Enum):
     UNREACHABLE = enum.auto()
     REFUSED = enum.auto()
-    """It is draining, or cannot write to its disk."""
+    """The replica is draining, or cannot write to its disk."""
     FULL = enum.auto()
-    """The state does not fit in its memory or on its disk."""
+    """The state does not fit in the replica's memory or on its disk."""
 
 
-class _Setback(NamedTuple):
+class _FailedAttempt(NamedTuple):
     failure: Failure
     reason: str
     failures: int
@@ -45,20 +45,21 @@ class Plan(NamedTuple):
     wanted: list[str]
     """The addresses to have links to."""
     enough: bool
-    """All of them have answered, and may become the replicas."""
+    """Whether all wanted nodes have answered, and may become the replicas."""
     shortfall: str
-    """What is missing, and why."""
+    """Which replicas are missing, and why."""
     exposed: str = ""
-    """Why the stable nodes are not among them."""
+    """Why no stable node is among the wanted ones."""
 
 
 class ReplicaChoice:
-    """`local` is the address of the writer's own raylet. `keeps_local`: it is a replica also while it drains."""
+    """Chooses the replicas of one writer. `local` is the address of the writer's own raylet. `keeps_local`: it is a
+    replica also while it drains."""
 
     def __init__(self, local: str, to_disk: bool, keeps_local: bool, had_disk: bool) -> None:
         self.heads: Sequence[str] = ()
         self.others: Sequence[str] | None = None
-        """None until the local raylet has named some."""
+        """The addresses of the other candidates. None until the local raylet has named some."""
         self._stable: Sequence[str] = ()
         self._local = local
         self._to_disk = to_disk
@@ -66,7 +67,7 @@ class ReplicaChoice:
         self._had_disk = had_disk
         self._open: dict[str, ReplicaHello | None] = {}
         """The links, oldest first; None until the replica has answered."""
-        self._setbacks: dict[str, _Setback] = {}
+        self._failed: dict[str, _FailedAttempt] = {}
         self._heads_seen: dict[str, ReplicaHello] = {}
 
     def on_dialled(self, address: str) -> None:
@@ -78,7 +79,7 @@ class ReplicaChoice:
             self._heads_seen[address] = hello
 
     def on_member(self, address: str) -> None:
-        self._setbacks.pop(address, None)
+        self._failed.pop(address, None)
         hello = self._open.get(address)
         self._had_disk |= self._to_disk and hello is not None and hello.has_disk
 
@@ -89,7 +90,7 @@ class ReplicaChoice:
         self.on_closed(address)
         count = self._failures(address)
         pauses = (now_ms + backoff.pause(count) for backoff in (RETRY_MS, STABLE_RETRY_MS))
-        self._setbacks[address] = _Setback(failure, reason, count + 1, *pauses)
+        self._failed[address] = _FailedAttempt(failure, reason, count + 1, *pauses)
 
     def set_heads(self, addresses: Sequence[str]) -> None:
         if addresses != self.heads:
@@ -100,15 +101,15 @@ class ReplicaChoice:
         self.others = addresses
         self._stable = stable
         known = {self._local, *self.heads, *addresses, *stable}
-        self._setbacks = {address: each for address, each in self._setbacks.items() if address in known}
+        self._failed = {address: each for address, each in self._failed.items() if address in known}
 
     def is_untried(self, address: str) -> bool:
-        return address not in self._setbacks
+        return address not in self._failed
 
     @property
     def lacks_room(self) -> bool:
         """Whether a node has refused the state for its size."""
-        return any(each.failure is Failure.FULL for each in self._setbacks.values())
+        return any(each.failure is Failure.FULL for each in self._failed.values())
 
     def plan(self, now_ms: float) -> Plan:
         wanted: dict[str, ReplicaHello | None] = {}
@@ -124,19 +125,24 @@ class ReplicaChoice:
                 wanted[address] = self._open.get(address)
         if None in wanted.values():
             return Plan(list(wanted), False, "")
+        return self._judge(wanted, lacks_disks, bool(stable))
+
+    def _judge(self, wanted: dict[str, ReplicaHello | None], lacks_disks: bool, has_stable: bool) -> Plan:
+        """Decides whether the wanted nodes, which have all answered, are enough, and says what is missing."""
+        others = self.others or ()
         if lacks_disks:
             return Plan(list(wanted), False, f"too few heads can write it to disk ({self._reasons(self.heads)})")
-        if len(wanted) < NODES_WANTED and (reasons := self._reasons([self._local, *self.others])):
+        if len(wanted) < NODES_WANTED and (reasons := self._reasons([self._local, *others])):
             exposed = self._reasons(self._stable)
-            waits = not wanted or any(self._failure(each) is Failure.UNREACHABLE for each in self.others)
+            waits = not wanted or any(self._failure(each) is Failure.UNREACHABLE for each in others)
             return Plan(list(wanted), not waits, f"too few nodes can hold it ({reasons})", exposed)
-        if self._stable and not stable and not (self._to_disk and self._disks(wanted)):
+        if self._stable and not has_stable and not (self._to_disk and self._disks(wanted)):
             reasons = self._reasons(self._stable)
             return Plan(list(wanted), bool(wanted), f"no stable node holds it ({reasons})", reasons)
         return Plan(list(wanted), bool(wanted), "")
 
     def _is_due(self, address: str, now_ms: float) -> bool:
-        return address not in self._setbacks or now_ms >= self._setbacks[address].stable_retry_ms
+        return address not in self._failed or now_ms >= self._failed[address].stable_retry_ms
 
     def _add_disks(self, wanted: dict[str, ReplicaHello | None], now_ms: float) -> bool:
         """Returns whether fewer are there than must be."""
@@ -155,7 +161,7 @@ class ReplicaChoice:
         return self._open.get(address) or self._heads_seen.get(address)
 
     def _is_usable(self, address: str, wanted: dict[str, ReplicaHello | None], now_ms: float) -> bool:
-        """One node may have several addresses."""
+        """Whether an address may be added to the wanted ones. One node may have several addresses."""
         hello = self._known_head(address)
         taken = [each for each in wanted.values() if each is not None]
         if address in wanted or any(each.address == address for each in taken):
@@ -164,20 +170,20 @@ class ReplicaChoice:
             return False
         if (greeting := self._open.get(address)) is not None:
             return not greeting.leaving or (address == self._local and self._keeps_local)
-        setback = self._setbacks.get(address)
-        return address in self._open or setback is None or now_ms >= setback.retry_ms
+        failed = self._failed.get(address)
+        return address in self._open or failed is None or now_ms >= failed.retry_ms
 
     def _best_first(self, addresses: Iterable[str]) -> list[str]:
         order = {address: index for index, address in enumerate(self._open)}
         return sorted(addresses, key=lambda each: (order.get(each, len(order)), self._failures(each)))
 
     def _failures(self, address: str) -> int:
-        return self._setbacks[address].failures if address in self._setbacks else 0
+        return self._failed[address].failures if address in self._failed else 0
 
     def _failure(self, address: str) -> Failure | None:
-        return self._setbacks[address].failure if address in self._setbacks else None
+        return self._failed[address].failure if address in self._failed else None
 
     def _reasons(self, addresses: Iterable[str]) -> str:
-        found = [(address, self._setbacks[address].reason) for address in addresses if address in self._setbacks]
+        found = [(address, self._failed[address].reason) for address in addresses if address in self._failed]
         names = {self._local: "this node"}
         return "; ".join(f"{names.get(address, address.removeprefix('tcp:'))}: {why}" for address, why in found[:3])

@@ -1,4 +1,4 @@
-"""What the reader and the writer of a durable actor's state share: links to state replicas, effects, and phases.
+"""The base of the reader and the writer of a durable actor's state: links to state replicas, effects, and phases.
 
 Role: pure. An event is a call of a method, whose last argument is the time. It queues effects, which `shell.py` runs in
 order. No event follows `Ended`, and none comes from a link after `Close`.
@@ -32,7 +32,7 @@ class ReplicaLink(Struct, eq=False):
     hello: ReplicaHello | None = None
     closed: bool = False
     serial: int = 0
-    """Counts the links that were sent the state; 0 before that."""
+    """The link's number among those that were sent the state. 0 until the state is sent."""
     acked: int = 0
     copy_id: bytes = b""
 
@@ -44,7 +44,7 @@ class Outcome(NamedTuple):
     had_disk: bool = False
     error: str = ""
     fenced: bool = False
-    """The error is that the actor has a later writer, or has ended."""
+    """Whether the error is that the actor has a later writer, or has ended."""
 
 
 class Dial(Struct):
@@ -132,7 +132,8 @@ Effect: TypeAlias = (
 
 
 class StateClient(ABC, Generic[P]):
-    """`local` is the address of this node's raylet. The first phase of `transitions` is the start, the last the end."""
+    """The base of the reader and the writer. `local` is the address of this node's raylet. The first phase of
+    `transitions` is the start, the last the end."""
 
     def __init__(self, transitions: Mapping[P, Mapping[P, str]], actor_id: bytes, local: str, rank: bytes) -> None:
         self.phase = next(iter(transitions))

@@ -33,13 +33,13 @@ class Copy:
         self.actor_id = actor_id
         self.copy_id = copy_id
         self.fence = self.tag = NO_TAG
-        """The highest that was admitted, and the one that wrote the parts."""
+        """`fence` is the highest tag that was admitted, and `tag` is that of the writer of the parts."""
         self.parts: list[Part] = []
         self.number = 0
-        """Its writer's number for the last commit."""
+        """The writer's number for the last commit."""
         self.size_bytes = 0
         self.problem = ""
-        """Why its file could not be read."""
+        """Why the copy's file could not be read."""
         self.may_recover = False
         self._staged: list[Part] = []
         self._staged_bytes = 0
@@ -70,7 +70,7 @@ class Copy:
 
     @property
     def needed_bytes(self) -> int:
-        """Its size once the incomplete commit has taken effect, or before that if it is larger."""
+        """The copy's size once the incomplete commit has taken effect, or its present size if that is larger."""
         if self._staged and self._staged[0][0] & STARTS_SNAPSHOT:
             return max(self.size_bytes, self._staged_bytes)
         return self.size_bytes + self._staged_bytes

@@ -1,4 +1,4 @@
-"""What the GCS knows about one durable actor: its record, its replicas, and the heads.
+"""Access to the facts that the GCS has about one durable actor: its record, its replicas, and the heads.
 
 Role: shell, under the reactor's lock. All reads are fresh. A failed request is repeated, because a read that fails must
 never pass for a missing record.
@@ -18,7 +18,8 @@ from ftray.gcs.state.tables import ActorRecord, NodeRecord, NodeState, Record, R
 
 
 class Directory:
-    """`local` is the endpoint of this node's raylet. No callback runs after `close`."""
+    """Reads and writes the GCS records of one durable actor. `local` is the endpoint of this node's raylet. No callback
+    runs after `close`."""
 
     def __init__(self, gcs: GcsClient, actor_id: bytes, local: str) -> None:
         self.actor_id = actor_id
@@ -31,7 +32,7 @@ class Directory:
         self._closed = True
 
     def heads(self) -> tuple[str, ...]:
-        """Their nodes' addresses, as of the last contact."""
+        """The addresses of the heads' nodes, as of the last contact."""
         gcs = self._gcs
         if gcs.heads or gcs.served_by:
             self._heads = gcs.heads or (self.local if gcs.served_by.startswith("unix:") else gcs.served_by,)

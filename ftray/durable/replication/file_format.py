@@ -71,7 +71,7 @@ def records(commits: Iterable[Commit], offset: int) -> Iterator[bytes]:
 
 
 def _checksum(offset: int, head: bytes, data: bytes | bytearray | memoryview) -> int:
-    """It covers the offset, so that a record is valid only in its own place."""
+    """The checksum of a record. It covers the offset, so that a record is valid only in its own place."""
     return crc32(data, crc32(head, offset & 0xFFFFFFFF))
 
 
@@ -108,7 +108,7 @@ def parse(actor_id: bytes, read: Callable[[int], bytes], size_bytes_max: float =
 
 
 def _parse_preamble(data: bytes) -> int:
-    """Returns the mark."""
+    """Returns the file's mark, which is its length at the last sync."""
     if len(data) < RECORDS_AT or not data.startswith(MAGIC) or data[:_MARKS_AT] != _sealed(data[: _PREAMBLE.size]):
         raise DamagedFileError("it does not begin like a file of actor state")
     if (version := _PREAMBLE.unpack_from(data)[1]) != VERSION:

@@ -10,12 +10,14 @@ from typing import TypeAlias
 
 PART_BYTES = 60 << 10
 PART_OVERHEAD_BYTES = 100
-"""What a part costs in memory besides its data."""
-STARTS_SNAPSHOT, CONTINUES = 1, 2
-"""The flags of a part: it replaces all earlier ones; the next one belongs to the same snapshot or entry."""
+"""The memory that a part takes besides its data."""
+STARTS_SNAPSHOT = 1
+"""The flag of a part that replaces all earlier ones."""
+CONTINUES = 2
+"""The flag of a part whose snapshot or entry continues in the next part."""
 
 Part: TypeAlias = tuple[int, bytes | bytearray | memoryview]
-"""Flags and data."""
+"""A part's flags and its data."""
 
 
 def split(data: bytes, is_snapshot: bool) -> list[Part]:

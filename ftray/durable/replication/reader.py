@@ -60,14 +60,15 @@ TRANSITIONS: Final[dict[Phase, dict[Phase, str]]] = {
 
 
 class StateReader(c.StateClient[Phase]):
-    """Without a rank it only looks: the writer goes on, and the copy has at least the commits that were done when the
-    reader began. With `pauses` it also pauses the commits, and fetches only after `resume`."""
+    """Fetches an actor's state. Without a rank it fences nobody: the writer goes on, and the copy has at least the
+    commits that were done when the reader began. With `pauses` it also pauses the commits, and fetches only after
+    `resume`."""
 
     def __init__(self, actor_id: bytes, local: str, rank: bytes, node_id: bytes, pauses: bool = False) -> None:
         super().__init__(TRANSITIONS, actor_id, local, rank)
         self.waits_for = "its state replicas have not answered"
         self.has_paused = False
-        """It has found a copy in this round while the commits were paused."""
+        """Whether the reader has found a copy in this round while the commits were paused."""
         self.parts: list[Part] = []
         self._node_id = node_id
         self._pauses = pauses
@@ -204,7 +205,8 @@ class StateReader(c.StateClient[Phase]):
         def newest(link: ReplicaLink) -> tuple[bytes, int, bool]:
             return self._answers[link].rank, self._answers[link].number, link.address == self._local
 
-        self._awaits_others, self._source = False, max(self._current(), key=newest, default=None)
+        self._awaits_others = False
+        self._source = max(self._current(), key=newest, default=None)
         if self._source is not None and self._pauses:
             self._enter(Phase.PAUSED)
             self.has_paused = True
@@ -264,7 +266,8 @@ class StateReader(c.StateClient[Phase]):
 
     def _wait(self, why: str, now_ms: float) -> None:
         self._enter(Phase.WAITING)
-        self.waits_for, self._pause_ms = why, PAUSE_MS.after(self._pause_ms)
+        self.waits_for = why
+        self._pause_ms = PAUSE_MS.after(self._pause_ms)
         if self._rank and now_ms >= self._warn_ms:
             self._warn_ms = inf
             self.effects.append(c.Warn(f"durable actor {short_object(self._actor_id)} waits for its state: {why}"))

@@ -20,7 +20,8 @@ from ftray.wire.reactor import Reactor
 
 
 class Repair:
-    """`copy` is this node's. `on_freed` is called, perhaps twice, when the repair holds no memory beyond that copy."""
+    """One repair of an actor's replicas. `copy` is this node's. `on_freed` is called, perhaps twice, when the repair
+    holds no memory beyond that copy."""
 
     def __init__(
         self,
@@ -62,7 +63,7 @@ class Repair:
             directory.write_replicas(ReplicaSet(VERSION, self._rank, (), 0), self.end)
 
     def end(self) -> None:
-        """Idempotent."""
+        """Stops the repair, if it has not ended yet."""
         step, self._step = self._step, None
         if step is not None:
             step.close()

@@ -20,7 +20,7 @@ SMALL_BYTES = 64 << 10
 
 
 class MemoryRoom:
-    """`copies` is a live view of the replica's copies."""
+    """The memory accounts of one state replica. `copies` is a live view of the replica's copies."""
 
     def __init__(self, copies: Collection[Copy]) -> None:
         self._copies = copies
@@ -29,7 +29,7 @@ class MemoryRoom:
         self.extra_bytes: dict[object, int] = {}
         """The further memory that each rewrite, repair or backup holds for now."""
         self._largest_bytes = 0
-        """No copy is larger than this."""
+        """An upper bound on the size of each copy."""
 
     def on_resized(self, before_bytes: int, after_bytes: int) -> None:
         self.size_bytes += after_bytes - before_bytes

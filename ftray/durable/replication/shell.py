@@ -25,7 +25,8 @@ from ftray.wire.state_replica_messages import StateAck, StatePart
 log = logging.getLogger("ftray.durable.replication")
 
 SILENT_CHECKS_MAX = 2
-"""Checks come twice per `node_late_ms`. Counting them, not time, excuses a stall of this process."""
+"""A link fails after this many checks without an answer. Checks come twice per `node_late_ms`. Counting them, not time,
+excuses a stall of this process."""
 
 C = TypeVar("C", bound=StateReader | StateWriter)
 Arguments = TypeVarTuple("Arguments")
@@ -39,7 +40,7 @@ class ClientShell(Generic[C]):
     ) -> None:
         self.client = client
         self.commit_callbacks: deque[Callable[[], None]] = deque()
-        """One for each unfinished commit of a writer, oldest first."""
+        """A callback for each unfinished commit of a writer, oldest first."""
         self._reactor = reactor
         self._directory = directory
         self._on_ended = on_ended

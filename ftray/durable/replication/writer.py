@@ -42,10 +42,10 @@ _ACKED = attrgetter("acked")
 
 class Phase(enum.Enum):
     COPYING = enum.auto()
-    """It dials the replicas that it wants, and sends them the state."""
+    """The writer dials the replicas that it wants, and sends them the state."""
     RECORDING = enum.auto()
     CONFIRMING = enum.auto()
-    """It reads the actor's record."""
+    """The writer reads the actor's record."""
     STEADY = enum.auto()
     ENDED = enum.auto()
 
@@ -64,7 +64,7 @@ TRANSITIONS: Final[dict[Phase, dict[Phase, str]]] = {
 
 
 class StateWriter(c.StateClient[Phase]):
-    """Starts with what a `StateReader` of the same rank has found.
+    """Commits an actor's state, starting with what a `StateReader` of the same rank has found.
 
     One that `repairs` takes no commits, ends after its first record, and leaves out its own node if that is draining.
     """
@@ -179,7 +179,9 @@ class StateWriter(c.StateClient[Phase]):
             self._end(Outcome([]))
             return
         self._enter(Phase.STEADY)
-        former, self._members, self._proposed = self._members, self._proposed, []
+        former = self._members
+        self._members = self._proposed
+        self._proposed = []
         for link in former:
             if link not in self._members and not link.closed:
                 self._drop(link)
@@ -196,10 +198,7 @@ class StateWriter(c.StateClient[Phase]):
         choice.set_heads(self._announced_heads or self.heads)
         plan = choice.plan(now_ms)
         recorded = [*self._members, *self._proposed]
-        for link in [x for x in self._links.values() if x.address not in plan.wanted and x not in recorded]:
-            self._drop(link)
-            if link.hello is not None and link.hello.leaving:
-                choice.on_failed(link.address, Failure.REFUSED, "it is draining", now_ms)
+        self._drop_unwanted(plan.wanted, recorded, now_ms)
         wanted = [self._link_to(address) for address in plan.wanted]
         is_settled = bool(wanted) and {*wanted} == {*self._members}
         if not self._proposed and is_settled != (self.phase is Phase.STEADY):
@@ -214,6 +213,12 @@ class StateWriter(c.StateClient[Phase]):
         self._note_shortfall(plan, now_ms)
         if self._may_finish:  # Commits may be done without a further acknowledgement, so one is repeated.
             self.on_ack(self._members[0], self._members[0].acked)
+
+    def _drop_unwanted(self, wanted: list[str], recorded: list[ReplicaLink], now_ms: float) -> None:
+        for link in [x for x in self._links.values() if x.address not in wanted and x not in recorded]:
+            self._drop(link)
+            if link.hello is not None and link.hello.leaving:
+                self._choice.on_failed(link.address, Failure.REFUSED, "it is draining", now_ms)
 
     def _link_to(self, address: str) -> ReplicaLink:
         link = self._links.get(address)

@@ -85,7 +85,7 @@ def share_a_call_and_die(self, other, mailbox, path, leaves_early):
         return
     path.touch()
     mailbox.put.remote([other.deposit.remote(1)])
-    time.sleep(2 * outbox.HOLD_S if leaves_early else outbox.HOLD_S / 2)
+    time.sleep(2 * outbox.WITHHOLD_S if leaves_early else outbox.WITHHOLD_S / 2)
     die()
 
 
@@ -111,7 +111,7 @@ def test_a_former_reference_fails_with_the_limit_while_a_repeated_method_may_mak
     mailbox = Mailbox.remote()
     method = alice.run.remote(share_a_call_and_die, bob, mailbox, tmp_path / "died", True)
     ref = taken_from(mailbox)
-    time.sleep(3 * outbox.HOLD_S)
+    time.sleep(3 * outbox.WITHHOLD_S)
     add_late_node(cluster)
     assert ftray.wait([ref], timeout=RESEND_WAIT_S / 2) == ([], [ref])
     with pytest.raises(ActorUnavailableError, match="has not made the call again within the limit of 4 s"):
@@ -120,14 +120,14 @@ def test_a_former_reference_fails_with_the_limit_while_a_repeated_method_may_mak
     get(method)
 
 
-# --- HOLD_S -----------------------------------------------------------------------------------------------------------
+# --- WITHHOLD_S -------------------------------------------------------------------------------------------------------
 
 
 def pay_slowly_and_die_once(self, other, path):
     is_first = not path.exists()
     path.touch()
     other.deposit.remote(1 if is_first else 2)
-    time.sleep(2 * outbox.HOLD_S)
+    time.sleep(2 * outbox.WITHHOLD_S)
     if is_first:
         die()
 
