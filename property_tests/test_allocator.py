@@ -29,7 +29,7 @@ def gap_around(pages: bytearray, start: int) -> int:
 
 @sequences(scale=2)
 @given(st.lists(st.one_of(st.integers(1, 20 * ALIGNMENT), st.integers(-60, 0)), min_size=20, max_size=120))
-def test_like_an_array_of_pages(steps: list[int]) -> None:
+def test_the_allocator_agrees_with_a_naive_array_of_pages(steps: list[int]) -> None:
     """A positive step allocates that many bytes; another frees one of the live blocks."""
     allocator = Allocator(PAGES * ALIGNMENT, ALIGNMENT)
     pages = bytearray(PAGES)

@@ -171,6 +171,6 @@ class Deadlocked(Spreading):
     arrival_class = Lenient
 
 
-def test_a_planted_circle_is_found() -> None:
+def test_a_planted_cycle_of_forwarding_nodes_is_found() -> None:
     with pytest.raises(AssertionError, match="a deadlock|somebody waits for ever"):
         run_state_machine_as_test(Deadlocked, settings=until_found(500, steps=30))

@@ -229,7 +229,7 @@ TestDemands = World.TestCase
 TestDemands.settings = sequences()
 
 
-def test_a_grant_that_is_not_noticed_starves_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_planted_demand_that_is_never_withdrawn_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Planted: what was asked of a node is never withdrawn."""
     real = Demands.divide
     monkeypatch.setattr(Demands, "divide", lambda self: [each for each in real(self) if each.leases])

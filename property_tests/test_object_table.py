@@ -216,7 +216,7 @@ class Twin:
 
 @sequences(scale=4)
 @given(st.lists(events, min_size=20, max_size=80))
-def test_like_a_list_of_generations(sequence: list[tuple[Any, ...]]) -> None:
+def test_the_table_agrees_with_a_naive_list_of_generations(sequence: list[tuple[Any, ...]]) -> None:
     twin = Twin()
     for event in sequence:
         twin.apply(event)

@@ -438,7 +438,7 @@ limits = st.builds(
 
 @sequences(scale=2)
 @given(limits, st.lists(events, min_size=20, max_size=80))
-def test_like_memory_and_files(limit: Limits, sequence: list[tuple[Any, ...]]) -> None:
+def test_spilling_agrees_with_a_model_of_memory_and_files(limit: Limits, sequence: list[tuple[Any, ...]]) -> None:
     twin = Twin(limit)
     for event in sequence:
         twin.apply(event)
@@ -479,7 +479,7 @@ def test_the_queue_is_fair(arrivals: list[tuple[bytes, int]]) -> None:
     assert queue.waiting_bytes == 0 and len(queue) == 0
 
 
-def test_a_job_that_there_is_not_is_refused() -> None:
+def test_an_unknown_job_is_refused() -> None:
     store = SpillingStore(PAGES * P, Limits(0, 0, WAIT_MS))
     for end in (
         lambda: store.table.spilled(1, 0),

@@ -39,6 +39,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, p
     return report
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """All processes need the same names of tests, in the same order. Modules with slow tests go first, so that no
     process is left with a long one at the end."""

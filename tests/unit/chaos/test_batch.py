@@ -31,7 +31,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     return commands
 
 
-def test_all_suites_run_but_the_long_ones_and_the_worst_counts(started: list[list[str]], tmp_path: Path) -> None:
+def test_all_short_suites_run_and_one_failure_fails_the_batch(started: list[list[str]], tmp_path: Path) -> None:
     result = CliRunner().invoke(batch.main, ["--seed", "7", "--jobs", "4", "--reports", str(tmp_path / "new")])
     ran = [command[command.index("run") + 1] for command in started]
     assert sorted(ran) == [name for name in names() if not read_named(name).long]
@@ -39,7 +39,7 @@ def test_all_suites_run_but_the_long_ones_and_the_worst_counts(started: list[lis
     assert result.exit_code == 1 and result.output.count("what went wrong") == 1
 
 
-def test_named_ones_run_alone_and_unknown_ones_are_refused(started: list[list[str]]) -> None:
+def test_only_named_suites_run_and_an_unknown_name_is_refused(started: list[list[str]]) -> None:
     assert CliRunner().invoke(batch.main, ["workers", "sort-2gb"]).exit_code == 0
     assert len(started) == 2
     refused = CliRunner().invoke(batch.main, ["wrokers"])

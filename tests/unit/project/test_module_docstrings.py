@@ -32,7 +32,7 @@ def test_each_module_opens_with_a_docstring() -> None:
     assert not found, f"no docstring that says what the module is for and by what rules: {found}"
 
 
-def test_the_checks_see_what_they_look_for() -> None:
+def test_a_missing_or_empty_docstring_is_detected() -> None:
     assert "tests/unit/project/test_module_docstrings.py" in modules()
     assert lacks_docstring("import ast\n")
     assert lacks_docstring('"""   """\nimport ast\n')

@@ -185,5 +185,5 @@ def test_every_exception_is_still_needed() -> None:
         ("from ftray import system\nsystem.sleep(1)", []),
     ],
 )
-def test_the_check_itself(source: str, found: list[str]) -> None:
+def test_direct_system_calls_are_detected(source: str, found: list[str]) -> None:
     assert list(direct_uses(source)) == found

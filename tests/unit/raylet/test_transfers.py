@@ -246,7 +246,7 @@ def test_files_go_into_memory_and_memory_into_files(here: Node, there: Node, tmp
     assert (tmp_path / "new" / "file").read_bytes() == bytes_of(8)
 
 
-def test_a_damaged_file_is_no_copy(here: Node, there: Node, tmp_path: Path) -> None:
+def test_a_damaged_file_does_not_count_as_a_copy(here: Node, there: Node, tmp_path: Path) -> None:
     spilled = tmp_path / "spilled"
     spilled.write_bytes(bytes_of(7))
     here.fetch(there)
@@ -380,7 +380,7 @@ def test_a_fetch_resumes_after_a_broken_connection(
 
 
 @pytest.mark.parametrize("same", [True, False])
-def test_another_node_has_the_rest_if_it_has_the_same_value(
+def test_a_fetch_resumes_from_another_node_with_the_same_value(
     here: Node, there: Node, scripted: ScriptedSource, same: bool
 ) -> None:
     here.fetch(scripted.node)
