@@ -61,7 +61,8 @@ def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, susp
 
 
 class RandomPrograms:
-    """`modelled`: the program has the cluster to itself, and all faults are of the kinds that its judge knows."""
+    """A workload that runs random programs. With `modelled`, the program has the cluster to itself, and all faults are
+    of the kinds that its judge knows."""
 
     def __init__(self, context: WorkloadContext, modelled: bool = True) -> None:
         self._modelled = modelled

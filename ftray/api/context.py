@@ -177,7 +177,8 @@ class RuntimeContext:
         return labels
 
     def get_drain_notice(self) -> DrainNotice | None:
-        """None unless this node is being drained. Each call asks the node, which takes about a millisecond."""
+        """The notice of this node's drain, or None if it is not being drained. Each call asks the node, which takes
+        about a millisecond."""
         from ftray.wire.node_queries import GetDrainDeadline
 
         if not self._core.runtime.raylet_endpoint:

@@ -140,7 +140,8 @@ class Tracked:
 
 
 class Launches:
-    """`prefix` starts the launch ids of this cluster."""
+    """Tracks each launch, from its request until its machine is gone. `prefix` starts the launch ids of this
+    cluster."""
 
     def __init__(self, prefix: str, records: Iterable[LaunchRecord], now_ms: float) -> None:
         self._prefix = prefix

@@ -136,8 +136,8 @@ def plan(
     staying: Mapping[str, int],
     allowed: Mapping[str, int],
 ) -> Plan:
-    """`bins` are filled in order. By type: `machines` counts against the maximum, `staying` towards the minimum, and
-    `allowed` limits the launches of types that have failed."""
+    """Decides which nodes to launch for the demands. `bins` are filled in order. By type: `machines` counts against the
+    maximum, `staying` towards the minimum, and `allowed` limits the launches of types that have failed."""
     packing = _Packing(spec, bins, machines, allowed)
     for node_type in packing.types:
         for _ in range(min(node_type.min_nodes - staying.get(node_type.name, 0), packing.launches_left(node_type))):

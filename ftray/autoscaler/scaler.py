@@ -59,7 +59,7 @@ def launch_of(record: LaunchRecord, heads: Sequence[str]) -> Launch:
 
 
 class Scaler:
-    """`draw` returns the random end of a new launch id."""
+    """Decides which nodes to add and remove. `draw` returns the random end of a new launch id."""
 
     def __init__(self, stored: StoredSpec, launches: Launches, draw: Callable[[], str]) -> None:
         self.stored = stored

@@ -30,9 +30,9 @@ class Condition(msgspec.Struct, frozen=True):
     arriving: bool = True
     """Applies to data that the member receives."""
     amount: float = 0.0
-    """`late`: milliseconds. `lossy`: the fraction of writes."""
+    """The delay in milliseconds for `late`, or the fraction of writes for `lossy`."""
     icmp: str = ""
-    """`cut`: the ICMP error that senders get, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
+    """The ICMP error that senders get in a `cut`, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
 
 
 class PathState(NamedTuple):

@@ -49,7 +49,7 @@ def exited_gracefully(cause: DeathCauseRecord) -> bool:
 
 
 def connect(endpoints: Sequence[str], token: str, timeout_s: float, tls_dir: str | None = None) -> ClusterConnection:
-    """`token` is in hex."""
+    """Connects to a cluster's heads. `token` is in hex."""
     return ClusterConnection(ClusterAddress(tuple(endpoints), bytes.fromhex(token), tls_dir=tls_dir), timeout_s)
 
 

@@ -67,7 +67,8 @@ FORGET_MS = 30_000.0
 HARNESS_MODULES = (
     "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "ftray.chaos.programs", "ftray.chaos.workloads.base",
 )  # fmt: skip
-"""Workers of shipped workloads inherit these from their node. Importing them would count as recovery time."""
+"""The modules that workers of shipped workloads inherit from their node. Importing them would count as recovery
+time."""
 EMULATED = {
     "delay": "delay is emulated inside the processes, not by a network",
     "fill-disk": "the full disk is emulated: the victim's writes fail with ENOSPC",

@@ -162,7 +162,7 @@ class Machines:
             wanted = {(sender, receiver) for sender in names for receiver in names if is_cut(sender, receiver)}
             for sender, receiver in wanted ^ self._cut:
                 entry = f"{SUBNET}.{self._numbers.get(receiver, OWN)} dev {'eth0' if sender else 'switch'}"
-                # Also before a delete: the kernel may have dropped the entry, and `ip` stops at the first failure.
+                # A delete needs this too: the kernel may have dropped the entry, and `ip` stops at the first failure.
                 commands.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {UNUSED_MAC} nud permanent")
                 if (sender, receiver) not in wanted:
                     commands[sender].append(f"neighbour del {entry}")

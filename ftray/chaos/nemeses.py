@@ -74,7 +74,7 @@ def _kill(context: FaultContext, kind: FaultKind) -> Injection:
 
 
 def kill_worker(context: FaultContext, node: NodeProcess, row: dict[str, Any]) -> Injection:
-    """`row` has the worker's `pid` and `actor_id`."""
+    """Kills a worker. `row` has the worker's `pid` and `actor_id`."""
     pid = row["pid"]
     actor_id = row["actor_id"]
     made = Injection(name_of(pid, row, node), [pid], injector.send(context.kill, pid))

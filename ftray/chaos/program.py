@@ -81,7 +81,7 @@ class Driver:
         self.over = False
         """Whether the driver has disconnected or died."""
         self.problem: DriverEvent | None = None
-        """The failure that stopped its rounds."""
+        """The failure that stopped the driver's rounds."""
         self.left: list[str] | None = None
         """The driver's leaks after the last round; None until reported."""
 

@@ -57,7 +57,7 @@ class FaultContext:
         self.history = self.trace.history
         self.logs = Logs(self.folder)
         self.board: Board | None = getattr(self.cluster, "board", None)
-        """None if the cluster's processes do not read one."""
+        """The board of conditions; None if the cluster's processes do not read one."""
         self.helpers: list[subprocess.Popen[bytes]] = []
         """Running helper processes that implement faults."""
         self.stopped: set[int] = set()

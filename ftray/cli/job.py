@@ -338,7 +338,7 @@ def stop(connect: Callable[[], JobSubmissionClient], job_id: str, grace_s: float
         def latest() -> JobDetails:
             if session is None or not stopped:
                 return jobs.get_job_info(job_id)
-            # Its cluster ends with it, and then cannot be asked.
+            # A driver's own cluster ends with the driver, and then cannot be asked.
             return job if read_session(session["session_dir"]) else dataclasses.replace(job, status=JobStatus.STOPPED)
 
         wait_s = STOP_WAIT_S + (grace_s or 0)

@@ -52,7 +52,8 @@ def run_program(
     as_json: bool,
     **options: Any,
 ) -> NoReturn:
-    """`words` are the script, unless there is a `module`, and its arguments. `options` are fields of `Program`."""
+    """Simulates a user's program, and exits. `words` are the script, unless there is a `module`, and its arguments.
+    `options` are fields of `Program`."""
     single = not seeds[1:2]
     if only is not None and not single:
         raise click.UsageError("--only selects among the faults of one seed: add --seed")

@@ -34,7 +34,7 @@ class Record(msgspec.Struct, kw_only=True):
     """The endpoints of all heads."""
     token: str
     cluster_id: str = ""
-    """Empty until the heads have been ready; no machine is launched before."""
+    """The cluster's id. It is empty until the heads have been ready; no machine is launched before."""
 
     @property
     def owns_heads(self) -> bool:

@@ -20,7 +20,7 @@ NAME_CHARS_MAX = 40
 
 
 def function_cells(used: dict[str, Any]) -> tuple[str, str]:
-    """Empty for a function that was never measured."""
+    """The table cells for a function's usage. They are empty for a function that was never measured."""
     if used["cpu_time_s"] is None:
         return "", ""
     return f"{used['cpu_time_s']:,.2f} s", size(used["peak_memory_growth_bytes"])

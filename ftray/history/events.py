@@ -123,7 +123,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     time_s: float
     kind: str
     message: str = ""
-    """Empty for counted kinds, whose message follows from the count and the examples."""
+    """The event's text. It is empty for counted kinds, whose message follows from the count and the examples."""
     fault: str = ""
     node_id: bytes = b""
     worker_id: bytes = b""

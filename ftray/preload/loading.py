@@ -52,8 +52,8 @@ class UnsafeError(Exception):
 
 
 class Loader:
-    """`paths` are the job's folders of installed packages, `environ` all variables of its workers, and `named` the
-    modules in its `preload`."""
+    """Imports libraries in a library server. `paths` are the job's folders of installed packages, `environ` all
+    variables of its workers, and `named` the modules in its `preload`."""
 
     def __init__(self, paths: Sequence[str], environ: Mapping[str, str], named: Sequence[str]) -> None:
         library = os.path.dirname(os.__file__)

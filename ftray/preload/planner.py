@@ -57,7 +57,7 @@ class Profile(NamedTuple):
     """All that decides what an import gives, apart from files, which each worker compares for itself."""
 
     python: str
-    """Empty for the node's interpreter."""
+    """The path of the interpreter; empty for the node's own."""
     paths: tuple[str, ...]
     """The folders of installed packages in the driver's import path."""
     assignment: bytes
@@ -209,7 +209,7 @@ class Planner:
     # --- servers -----------------------------------------------------------------------------------------------------
 
     def on_loaded(self, server_id: int, skipped: Iterable[str], size_bytes: int, now_ms: float, bytes_max: int) -> None:
-        """`bytes_max` limits the size of all servers together."""
+        """Records that a server has finished a `Load`. `bytes_max` limits the size of all servers together."""
         if (server := self._by_id(server_id)) is None or server.phase is not Phase.LOADING:
             return
         self._move(server, Phase.READY)

@@ -42,7 +42,7 @@ TIMEOUTS: Final = {Stage.EXITING: Stage.KILLED, Stage.KILLED: Stage.RELEASED}
 class Holder(msgspec.Struct, eq=False):
     pid: int
     worker_id: bytes
-    """Empty once the worker itself has ended, since a successor may take its id."""
+    """The worker's id. It is empty once the worker itself has ended, since a successor may take its id."""
     lease_id: int
     parts: Parts
     stage: Stage = Stage.SERVING

@@ -110,8 +110,8 @@ class LeaseScheduler:
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0, config: Callable[[], Config] = Config) -> None:
-        """`total`: the node's resources. Lease ids start after `base`. `config` gives the settings, which change when
-        the node joins a cluster. Raises like `ResourceSet.of`."""
+        """`total` has the node's resources. Lease ids start after `base`. `config` gives the settings, which change
+        when the node joins a cluster. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
         """The node's devices other than GPUs."""

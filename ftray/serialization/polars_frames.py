@@ -57,7 +57,7 @@ def reduce_frame(frame: Any, out_of_band: bool) -> Any:
 
 
 def _reduce_column(series: Any, out_of_band: bool) -> Call | None:
-    """None leaves the column to Polars' format."""
+    """Reduces a column for pickling. Returns None to leave the column to Polars' own format."""
     kind = series.dtype
     if kind.is_object():
         return Call(_load_objects, series.name, series.to_list())

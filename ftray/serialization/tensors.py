@@ -91,7 +91,7 @@ class Dense(NamedTuple):
 
 
 def dense_parts(rebuild: Any, args: Any) -> Dense | None:
-    """None if the reduction is not that of a dense tensor."""
+    """The parts of a dense tensor, from its reduction; None if the reduction is not that of a dense tensor."""
     if rebuild is _rebuild_tensor_v2:
         typed, offset, sizes, strides, *rest = args
         return Dense(typed._untyped_storage, typed.dtype, offset, sizes, strides, rest)  # noqa: SLF001 - `untyped` warns

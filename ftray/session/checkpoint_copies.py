@@ -29,7 +29,7 @@ _ORIGINALS = "originals"
 
 
 def local_path(location: str) -> str | None:
-    """None for a URL."""
+    """The path of a checkpoint directory; None for a URL."""
     location = location.removeprefix("file://") if location.startswith("file:///") else location
     return None if _URL.match(location) else os.path.expanduser(location)
 

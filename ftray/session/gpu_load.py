@@ -18,7 +18,7 @@ Reader = Callable[[], list[float]]
 
 
 def open_reader(amd: bool, root: str = "/") -> Reader | None:
-    """None if the machine cannot tell. `root` contains `/sys` and `/usr`."""
+    """Opens a reader of the GPUs' load; None if the machine cannot report it. `root` contains `/sys` and `/usr`."""
     if amd:
         files = sorted(Path(root).glob("sys/class/drm/card[0-9]*/device/gpu_busy_percent"))
         return partial(_read_amd, files) if files else None

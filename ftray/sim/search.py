@@ -43,7 +43,7 @@ class Result:
 
     @property
     def replay(self) -> str:
-        """The command that runs it again."""
+        """The command that runs this seed again."""
         raise NotImplementedError
 
     def inputs(self) -> str:

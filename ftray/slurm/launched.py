@@ -34,7 +34,8 @@ WATCH = f"trap '' USR1 USR2; trap 'echo {NOTICE.decode()}; exit 0' TERM; read li
 
 
 def _ask(command: list[str]) -> str:
-    """Empty if the controller does not answer: the node is of use without it."""
+    """The output of a Slurm command. It is empty if the controller does not answer, since the node is of use without
+    it."""
     try:
         return call(command, {**os.environ, **allocation.EPOCH_TIMES}, ASK_TIMEOUT_S)
     except SlurmError as error:

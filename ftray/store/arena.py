@@ -34,7 +34,7 @@ from typing import Any, Final
 
 from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately, totals
 
-# These are missing in a Python that was built with an old C library, whatever the system has.
+# These constants are missing in a Python that was built with an old C library, whatever the system has.
 MFD_CLOEXEC = 1
 MFD_ALLOW_SEALING = 2
 MFD_NOEXEC_SEAL = 8

@@ -107,7 +107,7 @@ class CopySet(Struct, eq=False):
     """All nodes that may have a pinned copy."""
     reported: tuple[bytes, ...] = ()
     deadline_ms: float | None = None
-    """None once the latest declaration is settled."""
+    """When the latest declaration stops waiting for copies; None once it is settled."""
     retry_ms: float | None = None
     searched: bool = False
     searching: bool = False

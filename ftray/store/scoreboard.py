@@ -53,7 +53,8 @@ class Reading(NamedTuple):
 
 
 class Scoreboard:
-    """`barrier` is a private lock. Python has no memory barrier, but releasing and acquiring a lock acts as one."""
+    """One worker's scoreboard. `barrier` is a private lock. Python has no memory barrier, but releasing and acquiring a
+    lock acts as one."""
 
     __slots__ = ("_acquire", "_release", "replies", "words")
 
@@ -148,7 +149,7 @@ class Scoreboards:
             self._released.append(offset)
 
     def open(self, offset: int) -> Scoreboard | None:
-        """None if the system has no memory for it."""
+        """Opens the scoreboard at an offset; None if the system has no memory for it."""
         if offset and offset not in self._mapped:
             try:
                 os.posix_fallocate(self._arena_fd, offset, SCOREBOARD_BYTES)  # Otherwise a write may raise SIGBUS.

@@ -91,7 +91,7 @@ class Document:
         self._text = text_of(data)
         try:
             self.value: Any = self._decoded()
-            """`read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
+            """The decoded document. `read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
         except json.JSONDecodeError:
             self._text = _TRAILING_COMMA.sub(lambda match: match[1] or " " * len(match[0]), self._text)
             try:

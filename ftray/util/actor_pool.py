@@ -50,7 +50,7 @@ class _Slot:
     result: Any
     """A reference, or a list of them for a method with several results."""
     error: Exception | None
-    """The error that prevented it from starting."""
+    """The error that prevented the call from starting."""
     left: set[bytes] = field(default_factory=set)
     """Objects that are not ready."""
 

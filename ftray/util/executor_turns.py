@@ -59,7 +59,7 @@ class Turns:
         return -self._ticket if first else self._ticket
 
     def on_results(self, ran: int, refused: bool, in_flight: int, queued: bool) -> None:
-        """`ran` calls have ended. `in_flight` and `queued` say what is left."""
+        """Records results. `ran` calls have ended. `in_flight` and `queued` say what is left."""
         self._draining = self._draining or refused
         if self._draining or not (in_flight or queued):
             self.window = 1

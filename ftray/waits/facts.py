@@ -50,7 +50,7 @@ class WorkFacts(Struct, omit_defaults=True):
     """An earlier call to the same actor that lacks arguments."""
     request: Request | None = None
     worker: Process | None = None
-    """The process that runs it or has it in its queue."""
+    """The process that runs the work or has it in its queue."""
     actor: Work | None = None
     """The creation of the call's actor, if that has not started."""
     group_id: bytes = b""
@@ -76,7 +76,8 @@ class WaitFacts(Struct):
     age_s: float
     has_timeout: bool
     group: str | None
-    """The concurrency group whose thread it occupies. None for a coroutine, or a thread that the program started."""
+    """The concurrency group whose thread the wait occupies. None for a coroutine, or a thread that the program
+    started."""
 
 
 class SlotFacts(Struct):

@@ -93,7 +93,7 @@ def any_of(events: Iterable[Event]) -> Rule[Event]:
 
 
 def group_of_call(actor: ProcessFacts, task_id: bytes) -> str | None:
-    """None if the process is no actor, or the call's concurrency group is unknown."""
+    """The concurrency group of a call; None if the process is not an actor, or the group is unknown."""
     if len(actor.slots) == 1:
         return ""
     return next((group for group, slots in actor.slots.items() if task_id in slots.calls), None)

@@ -64,7 +64,7 @@ def _clock(seconds: float) -> str:
 
 
 class View:
-    """`hide` and `unhide` surround the program's own code between the calls of a `wait` loop."""
+    """A display of progress. `hide` and `unhide` surround the program's own code between the calls of a `wait` loop."""
 
     def show(self, figures: Figures) -> None:
         raise NotImplementedError
@@ -133,7 +133,8 @@ class TerminalView(View):
 
 
 class NotebookView(View):
-    """`context` is that of the cell which waits: a kernel finds the cell of an output by it."""
+    """Shows progress in a notebook. `context` is that of the cell which waits: a kernel finds the cell of an output by
+    it."""
 
     def __init__(self, context: contextvars.Context) -> None:
         self._context = context

@@ -33,7 +33,8 @@ class OutputLine(NamedTuple):
     worker: str
     """The process and, if remote, its host: `pid=7, ip=host`. Empty for the runtime's own messages."""
     name: str
-    """Empty for a line without a prefix: the driver's own progress bar, which an empty partial line removes."""
+    """The name in the line's prefix. It is empty for a line without a prefix: the driver's own progress bar, which an
+    empty partial line removes."""
     text: str
 
 

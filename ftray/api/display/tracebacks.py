@@ -26,7 +26,7 @@ def is_shortened(error: BaseException) -> bool:
 
 
 def format_uncaught(error: BaseException, skipped: int = 0) -> str:
-    """`skipped` is the number of outermost frames that belong to a shell."""
+    """Formats an uncaught exception. `skipped` is the number of outermost frames that belong to a shell."""
     captured = capture(error)
     del captured.stack[:skipped]
     failed = error.__cause__ if isinstance(error, ActorDiedError) else error  # Its constructor may have raised.

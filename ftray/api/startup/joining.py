@@ -234,7 +234,8 @@ def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
 
 
 def _with_library_settings(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """A node that runs already cannot inherit these."""
+    """Adds the variables for threads, preloading and the alias to the job's environment, because a node that is already
+    running cannot inherit them."""
     return _with_variables(runtime_env, (*THREAD_VARIABLES, PRELOAD_VARIABLE, RAY_VARIABLE))
 
 

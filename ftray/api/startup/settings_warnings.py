@@ -21,7 +21,8 @@ _state = system.process_local(_State)
 
 
 def warn_of_settings(address: str | None, config: Config, system_config: Mapping[str, Any] | None) -> None:
-    """`address` is the one that `init` has used, and `config` that of the session."""
+    """Warns of settings that have no effect. `address` is the one that `init` has used, and `config` that of the
+    session."""
     warnings = list(unknown_variables(os.environ))
     if address is None:
         warnings += unused_ray_address(os.environ)

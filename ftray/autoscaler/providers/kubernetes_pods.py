@@ -236,7 +236,7 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
 
 
 def _at(value: Any, *keys: str) -> Any:
-    """None where a template has put something else than a table."""
+    """Looks up a nested key. Returns None where a template has put something other than a table."""
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value
@@ -287,7 +287,8 @@ def _tell_node(spec: Json) -> None:
 
 
 def machine_of(access: ClusterAccess, pod: Json) -> Machine | None:
-    """None for a pod that this cluster did not create, such as a copy of one of its pods."""
+    """The machine that a pod stands for. It is None for a pod that this cluster did not create, such as a copy of one
+    of its pods."""
     name = pod["metadata"]["name"]
     labels = pod["metadata"].get("labels", {})
     launch_id = labels.get(LAUNCH_LABEL)

@@ -134,7 +134,7 @@ def check_counter(history: Iterable[Operation], *, final: int | float | None = N
         if increment.attempts == 1:
             seen.append(first)
         low, high = bounds(increment.invoked_ms, increment.acknowledged_ms)
-        # Its own amount is in the total.
+        # The total that an increment returns includes its own amount.
         problems += _outside(first, low + max(0, increment.amount), high + min(0, increment.amount))
         problems += _changed_answers(client, sequence, increment.answers)
     problems += _order_problems(increments, seen)

@@ -64,7 +64,8 @@ class _Watched:
 
 
 class Recorder(TaskObserver):
-    """`callee` names the function or actor of the running process."""
+    """Records the side effects of the program's calls in one process. `callee` names the function or actor of the
+    running process."""
 
     def __init__(
         self, emit: Callable[[Fact], None], callee: Callable[[], str], guard: Guard, compares_variables: bool = True

@@ -78,7 +78,7 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 class Snapshot:
-    """`root` is a function or a class."""
+    """Digests of the variables that `root` can reach. `root` is a function or a class."""
 
     def __init__(self, root: object) -> None:
         self.digests: dict[str, int] = {}

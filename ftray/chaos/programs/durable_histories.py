@@ -14,7 +14,7 @@ from ftray.chaos.programs.steps import Call, Program, Read
 
 
 class DurableHistories:
-    """`runs` counts the runs of each step."""
+    """Checks what durable actors remember of their calls. `runs` counts the runs of each step."""
 
     def __init__(
         self, program: Program, expectations: Expectations, outcomes: Sequence[Outcome], runs: Mapping[int, int]
@@ -33,7 +33,7 @@ class DurableHistories:
                     self._first_read.setdefault(makers[name].id, step.id)
 
     def problems(self, asking: Call, history: list[int]) -> Iterator[str]:
-        """`history` is the result of the call `asking`."""
+        """Finds what is wrong with an actor's history. `history` is the result of the call `asking`."""
         actor = asking.actor
         counts = Counter(history)
         shorter, longer = sorted((history, self._longest[actor]), key=len)

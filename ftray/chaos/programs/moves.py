@@ -546,7 +546,7 @@ class Drawer:
     # --- moves: actors and groups -------------------------------------------------------------------------------------
 
     def _some_actor(self) -> s.Actor | None:
-        """One that the driver holds, or a new one; None if the program has used up its actors."""
+        """An actor that the driver holds, or a new one; None if the program has used up its actors."""
         if self._actors_left and (not self._actors or self._chance(0.15)):
             inputs = [ref for ref in self._inputs() if not ref.box and ref.origin != "opened" and self._chance(0.7)]
             where = self._where()

@@ -13,7 +13,8 @@ from ftray.chaos.programs.steps import SIZE_MIN, Actor, Call, Dequeue, Open, Pro
 
 
 def mix(step: int, size: int, inputs: Sequence[bytes] = (), part: int = 0) -> bytes:
-    """`size` bytes that depend on every byte of the inputs. The period of 11 bytes exposes a misplaced piece."""
+    """Returns `size` bytes that depend on every byte of the inputs. The period of 11 bytes exposes a misplaced
+    piece."""
     checksum = step * 1000 + part
     for each in inputs:
         checksum = zlib.crc32(each, checksum)

@@ -19,7 +19,7 @@ from ftray.chaos.programs.records import FaultSummary, ProgressEvent, Violation
 
 
 def judge_progress(events: Sequence[ProgressEvent], faults: FaultSummary) -> list[Violation]:
-    """`events` are in the order in which they happened."""
+    """Checks what each task has loaded against what it has saved. `events` are in the order in which they happened."""
     by_task: dict[str, list[ProgressEvent]] = {}
     for event in events:
         by_task.setdefault(event.task, []).append(event)

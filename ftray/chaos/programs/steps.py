@@ -58,8 +58,8 @@ view      a read-only method of a durable actor, which returns one value
 BOXES: tuple[Kind, ...] = ("put_box", "task_box", "pass_box")
 
 Place = Literal["default", "spread", "remote", "node", "driver", "scarce", "group"]
-"""`remote`: any node but the driver's; `node`: soft affinity to node `index`; `driver`: the driver's node; `scarce`:
-needs the scarce resource; `group`: bundle `index` of `group`."""
+"""Where a step runs. `remote`: any node but the driver's; `node`: soft affinity to node `index`; `driver`: the driver's
+node; `scarce`: needs the scarce resource; `group`: bundle `index` of `group`."""
 
 Style = Literal["plain", "threaded", "async", "trio"]
 CONCURRENCY_GROUPS = {"one": 1, "two": 2}

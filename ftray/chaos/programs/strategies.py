@@ -23,7 +23,7 @@ UNCHANGED = 1 << 30
 
 
 def _variant(draw: st.DrawFn, original: F, simpler: Sequence[F]) -> F | None:
-    """None, which stands for removal, one of `simpler`, or the original."""
+    """Draws None, which stands for removal, one of `simpler`, or the original."""
     choice = draw(st.integers(0, UNCHANGED))
     if choice > len(simpler):
         return original

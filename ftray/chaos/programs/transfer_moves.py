@@ -25,7 +25,8 @@ KILLS_MAX = 2
 
 
 class TransferDrawer:
-    """`next_id` gives the id of the next step, so each step must be added before the next one is drawn."""
+    """Draws the steps in which accounts pay each other. `next_id` gives the id of the next step, so each step must be
+    added before the next one is drawn."""
 
     def __init__(self, rng: Random, shape: Shape, next_id: Callable[[], int]) -> None:
         self.left = rng.randint(3, min(TRANSFERS_MAX, 5 + shape.calls // 4))

@@ -21,8 +21,8 @@ Row = Mapping[str, Any]
 
 
 def describe(pid: int, waited_s: float, pending: Sequence[Row], stacks: Sequence[Row]) -> list[str]:
-    """`pending` and `stacks` have a row for each process of the cluster; `pid` is the driver's. The first line is the
-    summary."""
+    """Describes a program that hangs. `pending` and `stacks` have a row for each process of the cluster; `pid` is the
+    driver's. The first line is the summary."""
     work = {row["pid"]: row["answer"] or {} for row in pending}
     lines = []
     where = ""

@@ -115,7 +115,7 @@ def read_only_writes(facts: Facts) -> list[Diagnosis]:
 
 
 def diagnose(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis:
-    """`hits` are the faults of the failed run, in order."""
+    """Finds the likely cause of a failure, and a remedy. `hits` are the faults of the failed run, in order."""
     suspects = [
         (hit, callee, _of_error(finding, callee) or _remedy(finding, hit, callee, facts))
         for hit in reversed(hits)

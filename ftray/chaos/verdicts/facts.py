@@ -49,7 +49,7 @@ Kind = Literal[
 
 
 class Fact(msgspec.Struct, frozen=True):
-    """`callee` is a function or an actor class, and empty for the driver."""
+    """Something that the program was seen to do. `callee` is a function or an actor class, and empty for the driver."""
 
     kind: Kind
     callee: str = ""

@@ -124,7 +124,7 @@ def _sort_key(value: str) -> tuple[float, str]:
 
 
 def number_of(value: str) -> float | None:
-    """None if the value is not a plain number."""
+    """Converts a value to a float; None if it is not a plain number."""
     return float(value.replace(",", "")) if _PLAIN_NUMBER.fullmatch(value) else None
 
 

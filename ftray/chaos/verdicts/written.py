@@ -26,7 +26,8 @@ class Review:
 
 
 def review(references: Sequence[Observation], trials: Sequence[tuple[str, Observation]]) -> Review:
-    """`trials` are the runs under faults, with their labels."""
+    """Compares the written files that `--compare` does not name. `trials` are the runs under faults, with their
+    labels."""
     found = Review()
     left = []
     duration_s = max((each.duration_s for each in references), default=0.0)

@@ -44,7 +44,7 @@ class Node(NamedTuple):
 
 
 def current_node() -> Node | None:
-    """None without a session. Raises RuntimeError in local mode."""
+    """The node of this process; None without a session. Raises RuntimeError in local mode."""
     session = current_session()
     if session is None:
         return None

@@ -67,7 +67,7 @@ def _modules(folder: str) -> Iterator[ast.Module]:
 
 
 def _parse(path: str) -> ast.Module:
-    """Empty for a file that this Python could not import either."""
+    """Parses a module. The result is empty for a file that this Python could not import either."""
     try:
         with open(path, "rb") as source, warnings.catch_warnings():
             warnings.simplefilter("ignore")

@@ -137,6 +137,6 @@ def _facts(text: str | None) -> dict[str, int]:
 
 
 def _number(text: str | None) -> int | None:
-    """None for "max", -1 or a missing file: no limit."""
+    """Parses a limit. Returns None, which means unlimited, for "max", -1 or a missing file."""
     text = (text or "").strip()
     return int(text) if text.isdigit() else None

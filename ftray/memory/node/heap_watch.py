@@ -53,7 +53,8 @@ class HeapWatch:
         return lease.peak_bytes if matters and self._enabled() else 0
 
     def update(self, free_bytes: int) -> None:
-        """`free_bytes`: what may still be taken before the monitor kills. Raises OSError."""
+        """Measures the workers' heaps. `free_bytes` is what may still be taken before the monitor kills. Raises
+        OSError."""
         scheduler = self._leases.scheduler
         grown: list[tuple[TaskLease, int]] = []
         for lease in self._leases.by_id.values():

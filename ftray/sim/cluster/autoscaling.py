@@ -245,7 +245,7 @@ def _is_result(value: bytes, number: int) -> bool:
 
 
 def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_level: int = logging.INFO) -> Report:
-    """`prepare` is called first in the forked process: tests plant defects."""
+    """Runs a scenario in a forked process. `prepare` is called first in the forked process: tests plant defects."""
 
     def run() -> Report:
         started = _Run(scenario, log_level)

@@ -137,7 +137,8 @@ class World:
     # --- the phases of a run ------------------------------------------------------------------------------------------
 
     def run(self, driver: Callable[[], object], after_driver: Callable[[], None] = lambda: None) -> Report:
-        """`driver` runs in a connected driver. `after_driver` judges what it saw, once the cluster is idle again."""
+        """Starts the cluster, and runs a driver on it. `driver` runs in a connected driver. `after_driver` judges what
+        it saw, once the cluster is idle again."""
         hosts = self.cluster.hosts
         for group in (self.cluster.heads, hosts[len(self.cluster.heads) :]):
             for host in group:

@@ -197,7 +197,8 @@ class _Run:
         )
 
     def _phase(self, name: str, body: Callable[[], tuple[float, float]], settle_s: float = SETTLE_S) -> None:
-        """`body` returns the number of its units, and the seconds that its work took."""
+        """Runs one phase and measures its traffic. `body` returns the number of its units, and the seconds that its
+        work took."""
         self._world.note_progress()
         self._meter.take()
         units, seconds = body()

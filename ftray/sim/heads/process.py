@@ -106,7 +106,7 @@ class Process:
         self.network = network
         self.name = name
         self.reactor: SimReactor | None = None
-        """None: nothing runs."""
+        """The process's reactor; None while the process is not running."""
         self.life = 0
         self.in_batch = False
         self.frozen = False

@@ -28,7 +28,7 @@ class Worker:
 
     @property
     def mode(self) -> int | None:
-        """None without a session."""
+        """Ray's number for the kind of this process; None without a session."""
         core = core_or_none()
         if core is None:
             return None

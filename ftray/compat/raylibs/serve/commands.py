@@ -64,7 +64,7 @@ class SubmissionClient:
                 raise click.ClickException(str(error)) from error
 
     def _client(self) -> Any:
-        """None if Serve is not running."""
+        """Serve's client; None if Serve is not running."""
         return import_module("ray.serve.context")._get_global_client(raise_if_no_controller_running=False)
 
     def get_serve_details(self) -> Any:

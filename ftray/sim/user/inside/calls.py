@@ -46,7 +46,8 @@ class Call:
 
 
 class Calls(TaskObserver):
-    """`on_moment` gets the call, the moment, and for a write what was done. It may kill the running process."""
+    """Observes the program's calls. `on_moment` gets the call, the moment, and for a write what was done. It may kill
+    the running process."""
 
     def __init__(
         self,

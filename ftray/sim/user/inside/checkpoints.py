@@ -18,7 +18,8 @@ from ftray.sim.user.inside.folder import Folder
 
 
 class CheckpointDirectories:
-    """`on_used` gets each directory that has files."""
+    """Gives a run its own copies of the program's checkpoint directories. `on_used` gets each directory that has
+    files."""
 
     def __init__(
         self, machine: Machine, folder: Folder, downloads: Mapping[str, str], on_used: Callable[[str], None]

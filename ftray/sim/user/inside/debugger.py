@@ -16,7 +16,7 @@ from ftray.chaos.evidence.own_code import is_users
 
 
 class Debugger(pdb.Pdb):
-    """`on_pause` is told when a prompt begins and ends. `on_quit` ends the run."""
+    """A pdb for simulated processes. `on_pause` is told when a prompt begins and ends. `on_quit` ends the run."""
 
     def __init__(
         self, stdin: TextIO, stdout: TextIO, on_pause: Callable[[bool], None], on_quit: Callable[[], None]

@@ -40,8 +40,8 @@ _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 
 
 class Files:
-    """`on_write` gets a phrase such as "after it had written to a.txt", and may not return. `on_path` gets each
-    file before it is changed, and whether by an append."""
+    """Observes the program's writes to files. `on_write` gets a phrase such as "after it had written to a.txt", and may
+    not return. `on_path` gets each file before it is changed, and whether by an append."""
 
     def __init__(
         self,

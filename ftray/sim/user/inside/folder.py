@@ -19,7 +19,7 @@ COPIED_BYTES_MAX = 8 << 20
 
 
 class Folder:
-    """`left_out` has paths and patterns, relative to `source`."""
+    """The working directory of a run. `left_out` has paths and patterns, relative to `source`."""
 
     def __init__(self, source: str, path: str, left_out: Sequence[str]) -> None:
         self.path = path
@@ -84,7 +84,7 @@ class Folder:
         self.inputs.add(name)
 
     def relative(self, path: str) -> str | None:
-        """None for an absolute path outside the folder."""
+        """A path relative to the folder; None for an absolute path outside it."""
         return path[len(self.path) + 1 :] if path.startswith(self.path + os.sep) else None
 
     def make_private(self, name: str, with_content: bool = True) -> None:

@@ -29,7 +29,7 @@ EVENTS = {
 
 
 def install(refuse: Callable[[str], None]) -> None:
-    """`refuse` ends the run with a message."""
+    """Intercepts the calls that cannot be simulated. `refuse` ends the run with a message."""
 
     def on_call(name: str, why: str) -> None:
         frame: FrameType | None = sys._getframe(2)

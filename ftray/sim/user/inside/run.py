@@ -87,7 +87,7 @@ class _Output(NullDevice):
 
 
 class Run:
-    """`root` is an empty folder."""
+    """One simulated run of a user's program. `root` is an empty folder."""
 
     def __init__(self, order: Order, root: str) -> None:
         self._order = order

@@ -32,7 +32,8 @@ _RESOURCES = ("num_cpus", "num_gpus", "resources")
 
 
 class Sessions:
-    """`refuse` ends the run with a message. `directory` gives the simulated place of a checkpoint directory."""
+    """Makes `ftray.init` start and join a simulated cluster. `refuse` ends the run with a message. `directory` gives
+    the simulated place of a checkpoint directory."""
 
     def __init__(
         self,

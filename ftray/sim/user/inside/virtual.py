@@ -34,7 +34,7 @@ PID_OFFSET = 10_000_000
 
 
 class Clocks:
-    """`stopped` is set while a debugger has the terminal."""
+    """The virtual clocks that the program reads. `stopped` is set while a debugger has the terminal."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.stopped = False
