@@ -21,8 +21,8 @@ class Hold(enum.Enum):
     PRIORITY = "work of a higher priority goes first"
 
 
-class Patience(enum.IntEnum):
-    """How long progress may stay out, in multiples of the setting `stall_after_ms`."""
+class StallTimeout(enum.IntEnum):
+    """How long a hold may see no progress, in multiples of the setting `stall_after_ms`."""
 
     NOTHING_RUNS = 1
     """Nothing that ftray can see works towards the end of the hold."""
@@ -57,11 +57,11 @@ class Stall:
         """Progress was seen to take this long, so twice that is no stall."""
         self._expected_ms = max(self._expected_ms, 2 * duration_ms)
 
-    def is_due(self, now_ms: float, patience_ms: float) -> bool:
+    def is_due(self, now_ms: float, timeout_ms: float) -> bool:
         """Whether the hold must give way now. If so, the measurement begins again."""
         if self._since_ms is None:
             self._since_ms = now_ms
-        if now_ms - self._since_ms < max(patience_ms, self._expected_ms):
+        if now_ms - self._since_ms < max(timeout_ms, self._expected_ms):
             return False
         self._since_ms = now_ms
         return True

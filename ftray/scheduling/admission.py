@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from ftray.config import Config
-from ftray.holds import Hold, Patience, Stall
+from ftray.holds import Hold, Stall, StallTimeout
 from ftray.memory.logic.victims import MIB, HeapRoom, size_text
 from ftray.scheduling.records import DemandClass, Lease, Shape
 from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_RUNNING, BLOCKED_MIN, Awaited
@@ -90,8 +90,8 @@ class BlockedWorkerLimit:
             self._stall.on_progress()
             return
         is_worked_on = self._awaited == AWAITS_RUNNING or (tasks_run and self._awaited == AWAITS_ANYTHING)
-        patience = Patience.TASKS_RUN if is_worked_on else Patience.NOTHING_RUNS
-        if self._stall.is_due(now_ms, patience * self._config().stall_after_ms):
+        stall_timeout = StallTimeout.TASKS_RUN if is_worked_on else StallTimeout.NOTHING_RUNS
+        if self._stall.is_due(now_ms, stall_timeout * self._config().stall_after_ms):
             step = 1 if is_worked_on else len(self.leases) // 4
             for demand in list(filter(self.holds, parked)):
                 demand.shape.blocked_needed = len(self.leases) + step
@@ -159,12 +159,12 @@ class Heap:
             self._stall.on_progress()
             return
         if not tasks_run:
-            patience = Patience.NOTHING_RUNS
+            stall_timeout = StallTimeout.NOTHING_RUNS
         elif self._has_killed or not all(demand.is_retriable for demand in held):
-            patience = Patience.HARM_EXPECTED
+            stall_timeout = StallTimeout.HARM_EXPECTED
         else:
-            patience = Patience.UNPROVEN_ESTIMATE
-        if self._stall.is_due(now_ms, patience * 3**self._failed_trials * self._config().stall_after_ms):
+            stall_timeout = StallTimeout.UNPROVEN_ESTIMATE
+        if self._stall.is_due(now_ms, stall_timeout * 3**self._failed_trials * self._config().stall_after_ms):
             self._excess_max = len(self._excess) + 1
 
     @property

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from ftray.config import Config
-from ftray.holds import Hold, Patience
+from ftray.holds import Hold, StallTimeout
 from ftray.ids import plain_resource
 from ftray.scheduling.admission import BlockedWorkerLimit, Heap
 from ftray.scheduling.reclaims import Reclaim, Reclaims
@@ -233,7 +233,9 @@ class NodePolicy:
 
     def _is_owed_a_turn(self, demand: DemandClass) -> bool:
         """Finishing the children of many blocked tasks comes before starting more such tasks, unless that stalls."""
-        wait_ms = Patience.TASKS_RUN * self._config().stall_after_ms if self.blocked_limit.grows_by(demand) else TURN_MS
+        wait_ms = (
+            StallTimeout.TASKS_RUN * self._config().stall_after_ms if self.blocked_limit.grows_by(demand) else TURN_MS
+        )
         return self._now_ms - demand.since_ms > wait_ms
 
     def is_contended(self, shape: Shape) -> bool:

@@ -31,7 +31,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from ftray.holds import Patience, Stall
+from ftray.holds import Stall, StallTimeout
 from ftray.scheduling.records import DemandClass, Holders, Lease, Shape
 from ftray.scheduling.resources import NodeResources, ResourceSet
 
@@ -55,7 +55,7 @@ class Reservation(Struct, eq=False):
     """The shapes whose leases must yield to it."""
     is_urgent: bool
     has_recalled: bool = False
-    patience: Patience = Patience.NOTHING_IDLES
+    stall_timeout: StallTimeout = StallTimeout.NOTHING_IDLES
     """How long the reservation may stall, which depends on the work that it has kept from free resources since the last
     review."""
 
@@ -141,10 +141,10 @@ class Reservations:
             elif not self.can_be_met(shape):
                 reservation.awaited_before = self._holders.next_number
                 reservation.stall.on_progress()
-            elif reservation.stall.is_due(now_ms, reservation.patience * stall_after_ms):
+            elif reservation.stall.is_due(now_ms, reservation.stall_timeout * stall_after_ms):
                 for name in self._node.short(shape.request):
                     self._stuck.update(self._holders.of(name))
-            reservation.patience = Patience.NOTHING_IDLES
+            reservation.stall_timeout = StallTimeout.NOTHING_IDLES
 
     # --- what is kept, and from whom ---------------------------------------------------------------------------------
 
@@ -201,8 +201,10 @@ class Reservations:
         """The reservation has kept this shape from free resources."""
         lacking = sum(demand.want - len(demand.held) for demand in shape.classes())
         is_backlog = any(lacking * units > self._node.free_units(name) for name, units in shape.request.items())
-        patience = Patience.HARM_EXPECTED if is_backlog else Patience.TASKS_RUN
-        reservation.patience = min(reservation.patience, patience if tasks_run else Patience.NOTHING_RUNS)
+        stall_timeout = StallTimeout.HARM_EXPECTED if is_backlog else StallTimeout.TASKS_RUN
+        reservation.stall_timeout = min(
+            reservation.stall_timeout, stall_timeout if tasks_run else StallTimeout.NOTHING_RUNS
+        )
 
     def backfill_ms(self, reservation: Reservation, now_ms: float) -> float:
         """How long a task may take that starts in spite of the reservation. 0 if only later tasks delay it by now."""

@@ -27,7 +27,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from ftray.config import Config
-from ftray.holds import Hold, Patience
+from ftray.holds import Hold, StallTimeout
 from ftray.ids import task_id_of
 from ftray.ownership.references import Entry
 from ftray.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source
@@ -198,20 +198,20 @@ class Backpressure:
     def tick(self, now_ms: float) -> None:
         self._now_ms = now_ms
         for pipeline in self.held:
-            if pipeline.stall.is_due(now_ms, self._patience_ms(pipeline)):
+            if pipeline.stall.is_due(now_ms, self._stall_timeout_ms(pipeline)):
                 self._on_stalled(pipeline)
 
-    def _patience_ms(self, pipeline: Pipeline) -> float:
+    def _stall_timeout_ms(self, pipeline: Pipeline) -> float:
         """The time without progress after which a pipeline stalls. It is short once stalls have raised the budget to
         twice the stores, because most results are spilled anyway."""
         reads = pipeline.program_drops_results or pipeline.readers or pipeline.producers
         is_patient = reads and pipeline.needed_bytes < 2 * self.stored.capacity_bytes
-        return (Patience.READERS_RUN if is_patient else Patience.NOTHING_RUNS) * self.stall_after_ms
+        return (StallTimeout.READERS_RUN if is_patient else StallTimeout.NOTHING_RUNS) * self.stall_after_ms
 
     def _on_stalled(self, pipeline: Pipeline) -> None:
         pipeline.needed_bytes = 2 * (pipeline.size_bytes + pipeline.unread_bytes)
         if pipeline.stalled_since_ms is None:
-            pipeline.stalled_since_ms = self._now_ms - self._patience_ms(pipeline)
+            pipeline.stalled_since_ms = self._now_ms - self._stall_timeout_ms(pipeline)
         self._changed[pipeline] = None
         self._remembered[pipeline.consumer] = pipeline
         if len(self._remembered) > REMEMBERED_MAX:

@@ -29,7 +29,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from ftray.holds import Patience, Stall
+from ftray.holds import Stall, StallTimeout
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
@@ -111,7 +111,7 @@ class TaskOrder:
         if cls not in self._overtaken:
             self._overtaken[cls] = _Overtaken(Stall())
         seen = self._overtaken[cls]
-        if not seen.stall.is_due(dispatcher.now_ms, Patience.NOTHING_RUNS * dispatcher.backpressure.stall_after_ms):
+        if not seen.stall.is_due(dispatcher.now_ms, StallTimeout.NOTHING_RUNS * dispatcher.backpressure.stall_after_ms):
             return
         task = cls.last_in_line()
         newest = next(reversed(dispatcher.tasks.by_id), b"")

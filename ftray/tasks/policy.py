@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from ftray.holds import Patience, Stall
+from ftray.holds import Stall, StallTimeout
 from ftray.ids import PUT_INDEX
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
@@ -211,8 +211,8 @@ class OwnerPolicy:
             self._blocked[cls] = stall, begun
             if begun != begun_before:
                 stall.on_progress()
-            patience = Patience.NOTHING_RUNS + cls.want_extra // EXTRA_LEASES_PER_STEP
-            if stall.is_due(self._dispatcher.now_ms, patience * self._backpressure.stall_after_ms):
+            stall_timeout = StallTimeout.NOTHING_RUNS + cls.want_extra // EXTRA_LEASES_PER_STEP
+            if stall.is_due(self._dispatcher.now_ms, stall_timeout * self._backpressure.stall_after_ms):
                 self._on_class_stalled(cls)
 
     def _on_class_stalled(self, cls: ClassQueue) -> None:

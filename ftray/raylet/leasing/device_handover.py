@@ -17,7 +17,7 @@ from collections.abc import Callable, Container
 import msgspec
 
 from ftray import system
-from ftray.holds import Patience, Stall
+from ftray.holds import Stall, StallTimeout
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.workers.pool import State, WorkerPool
@@ -205,8 +205,8 @@ class DeviceHandover:
         self._dispatch_soon()
         waited_ms = self._reactor.now_ms() - min(x.since_ms for x in waiters)
         why = self._dependency(holder, needs)
-        patience_ms = Patience.DEVICE_IN_USE * self._reactor.config.stall_after_ms
-        if not why and any(x.stall.is_due(self._reactor.now_ms(), patience_ms) for x in waiters):
+        timeout_ms = StallTimeout.DEVICE_IN_USE * self._reactor.config.stall_after_ms
+        if not why and any(x.stall.is_due(self._reactor.now_ms(), timeout_ms) for x in waiters):
             why = f"have not ended in {waited_ms / 1000:.0f} s, so they may be waiting for that process"
         if why:
             self._warn(holder, SHARED, why=why)

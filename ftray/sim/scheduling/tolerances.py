@@ -7,7 +7,7 @@ of a backlog, so a fault that does is found by a program that is long enough.
 from __future__ import annotations
 
 from ftray.config import Config
-from ftray.holds import Patience
+from ftray.holds import StallTimeout
 from ftray.sim.scheduling.record import NEVER, Level, Record
 
 _DEFAULTS = Config()
@@ -26,7 +26,7 @@ STALL_MS = float(_DEFAULTS.stall_after_ms)
 """The period of the stall detector."""
 STUCK_MS = 3_000.0
 """The time to tell a stuck process from a slow one, and to take its leases or tasks."""
-HIDDEN_WAIT_STALLS = 2 * Patience.READERS_RUN + 3
+HIDDEN_WAIT_STALLS = 2 * StallTimeout.READERS_RUN + 3
 """The periods that a program with hidden waits may lose in all: two slow doublings of a budget, and fast ones."""
 
 SHORT_SHARE = 0.5
