@@ -21,13 +21,13 @@ def accept_endless_timeout(objects: Any) -> None:
 
 
 def accept_empty_names_of_calls(options: Any) -> None:
-    own = options._check_value
+    own = options.VALUE_CHECKS["name"]
 
-    def check_value(name: str, value: Any, what: str) -> None:
-        if name != "name" or value != "" or what.startswith("the remote class"):
+    def check_name(name: str, value: Any, what: str) -> None:
+        if value != "" or what.startswith("the remote class"):
             own(name, value, what)
 
-    options._check_value = check_value
+    options.VALUE_CHECKS["name"] = check_name
 
 
 def ignore_cancelled_puts(cancellation: Any) -> None:
