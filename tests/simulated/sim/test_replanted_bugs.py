@@ -1,7 +1,6 @@
 """Each plant of `replanted_bugs.py` fails a regression test of the fix that it undoes.
 
-A fix whose only simulated test is a saved scenario has its regression test here. Such a scenario stops reaching its bug
-when the runtime's timing changes.
+Some of these regression tests are defined here, and the others in the folders of their features.
 """
 
 from __future__ import annotations

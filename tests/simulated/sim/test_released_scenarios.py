@@ -1,0 +1,43 @@
+"""Scenario files are a stored format. Each file in `released_scenarios/` was written by the release that it is named
+after.
+
+These files are no regression tests. A scenario stops reaching its bug when the runtime's timing changes, so a bug that
+a search has found gets a scripted test (docs/internals/searches.md).
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from ftray.sim.cluster import scenario_files
+from ftray.sim.cluster.runner import run_scenario
+
+pytestmark = pytest.mark.heavy
+
+FOLDER = Path(__file__).parent / "released_scenarios"
+RELEASES = ("5f46064", "5331cec")
+
+
+def assert_contains(read, written):
+    """Everything that was written has been read. Later releases may add keys."""
+    if isinstance(written, dict):
+        for key, value in written.items():
+            assert_contains(read[key], value)
+    elif isinstance(written, list):
+        for read_item, written_item in zip(read, written, strict=True):
+            assert_contains(read_item, written_item)
+    else:
+        assert read == written
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_file_that_a_release_has_written_loads_and_runs(release):
+    path = FOLDER / f"{release}.json"
+    scenario = scenario_files.read(path)
+    assert_contains(json.loads(scenario_files.encode(scenario)), json.loads(path.read_text()))
+    report = run_scenario(scenario)
+    assert report.ok, report.message
+    assert any("FAULT" in line and "skipped" not in line for line in report.log)

@@ -1,0 +1,35 @@
+"""An object is freed, or its owner dies, while the pull manager fetches it."""
+
+from __future__ import annotations
+
+from unit.raylet.test_pull_manager import OBJECT, SIZE, THERE, Node, in_node, node  # noqa: F401, `node` is a fixture
+
+from ftray.raylet.objects.transfers import Fetched
+from ftray.wire.messages import ReleaseObjects
+from ftray.wire.store_messages import RemoteLocation
+
+OWNER = b"owner"
+
+
+@in_node
+async def test_an_object_that_is_freed_during_its_take_over_leaves_no_primary_copy(node: Node) -> None:  # noqa: F811
+    errors = []
+    place = RemoteLocation(THERE, SIZE, OWNER, THERE)
+    node.pulls.take_over({OBJECT: place}, lambda object_id, error: errors.append(error))
+    await node.turn()
+    (fetch,) = node.transfers.fetches
+    node.pulls.on_freed(OWNER, (OBJECT,), attempt=0)
+    node.report(Fetched(fetch.number))
+    assert errors == ["it was freed"]
+    assert list(node.store.primaries()) == []
+
+
+@in_node
+async def test_a_copy_that_arrives_after_its_owners_death_is_freed(node: Node) -> None:  # noqa: F811
+    reader, _ = node.client(b"reader")
+    node.store.note_dead(OWNER)
+    await node.want(reader)
+    (fetch,) = node.transfers.fetches
+    node.report(Fetched(fetch.number))
+    node.store.release(reader, ReleaseObjects((OBJECT,)))
+    assert list(node.store.table.rows()) == []
