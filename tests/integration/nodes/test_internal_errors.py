@@ -29,7 +29,7 @@ from ftray.worker.core import get_core
 
 @pytest.fixture
 def session():
-    ftray.init(num_cpus=1)
+    ftray.init(num_cpus=1, _system_config={"infeasible_timeout_ms": 50})
     yield
     ftray.shutdown()
 
