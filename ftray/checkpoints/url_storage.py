@@ -26,7 +26,7 @@ from ftray.exceptions import CheckpointError
 from ftray.requirements import hide_credentials
 
 OBJECT_STORES = frozenset(("s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci", "oss", "cos", "lakefs", "memory"))
-"""These file systems have no directories, and an object appears whole or not at all."""
+"""The file systems that have no directories, and in which an object appears whole or not at all."""
 ONE_CONNECTION = frozenset(("ftp", "sftp", "ssh", "zip", "tar"))
 """The clients of these file systems cannot serve two threads at once."""
 CONCURRENCY = 32

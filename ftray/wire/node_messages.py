@@ -66,8 +66,8 @@ class CopiesFreed(Message, tag=102):
 
 
 class DropCopies(Message, tag=141):
-    """These objects were freed, and the node that tracked their copies died soon after. Primary copies stay: they have
-    been reconstructed since.
+    """Drops the copies of objects that were freed shortly before the node that tracked their copies died. Primary
+    copies stay: they have been reconstructed since.
     """
 
     object_ids: tuple[bytes, ...]
@@ -152,7 +152,7 @@ class TakeObjects(Message, tag=117):
 
 
 class ObjectsTaken(Message, tag=118):
-    """These copies are now primary. `failed` has the reason for each failure."""
+    """Reports the copies that are now primary. `failed` has the reason for each failure."""
 
     object_ids: tuple[bytes, ...]
     failed: dict[bytes, str] = {}

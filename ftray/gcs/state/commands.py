@@ -421,7 +421,7 @@ class GroupInfeasible(Command, frozen=True, tag=57):
 
 
 class ForgetClients(Command, frozen=True, tag=90):
-    """These clients will never retry: their last results are dropped, and their later commands rejected."""
+    """Forgets clients that will never retry: their last results are dropped, and their later commands rejected."""
 
     client_ids: list[bytes]
 

@@ -20,7 +20,7 @@ WARM_BATCHES = 5
 CHAIN_BYTES = 1_000_000
 PUT_BYTES = 100_000_000
 WARM_PUTS = 5
-"""These puts exceed the store's size, so that all of its pages have been used."""
+"""The number of warm-up puts. Together they exceed the store's size, so that all of its pages have been used."""
 SETTLE_S = 0.05
 """The time for the store to free the last value."""
 

@@ -41,7 +41,7 @@ def _run_job(client: Any) -> None:
 
 
 def idle(system: Any) -> Samples:
-    """Its CPU use after a job, in percent of a core."""
+    """The dashboard's CPU use after a job, in percent of a core."""
     with _dashboard() as (process, _):
         time.sleep(IDLE_AFTER_S)
         while True:
@@ -49,7 +49,7 @@ def idle(system: Any) -> Samples:
 
 
 def memory(system: Any) -> Samples:
-    """Its resident megabytes after each batch of jobs. The samples are equal if it stays flat."""
+    """The dashboard's resident megabytes after each batch of jobs. The samples are equal if it stays flat."""
     with _dashboard() as (process, client), ThreadPoolExecutor(JOBS_AT_ONCE) as threads:
         while True:
             list(threads.map(_run_job, [client] * JOBS_PER_SAMPLE))

@@ -195,7 +195,7 @@ class WorkerPool:
         return tokens
 
     def stop_preloading(self, tokens: Collection[Hashable], barred: bool = False) -> None:
-        """These requests take ordinary workers from now on."""
+        """Makes these requests take ordinary workers from now on."""
         for token in tokens:
             old = self._requests[token]
             request = self._requests[token] = old._replace(preload=None, barred=barred or old.barred)
