@@ -233,5 +233,6 @@ def test_a_planted_demand_that_is_never_withdrawn_is_found(monkeypatch: pytest.M
     """Planted: what was asked of a node is never withdrawn."""
     real = Demands.divide
     monkeypatch.setattr(Demands, "divide", lambda self: [each for each in real(self) if each.leases])
-    with pytest.raises((AssertionError, RecursionError)):  # or a lease is given back and granted without end
+    # Depending on the example, a lease may also be given back and granted without end, or the model's tables break.
+    with pytest.raises((AssertionError, RecursionError, KeyError)):
         run_state_machine_as_test(World, settings=until_found(300, steps=30))

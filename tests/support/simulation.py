@@ -21,6 +21,7 @@ import pytest
 from support.processes import wait_until
 
 from ftray.chaos.programs import Shape
+from ftray.config import Config
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.runner import CRASH, simulate
 from ftray.sim.cluster.scenario import Layout
@@ -29,6 +30,11 @@ from ftray.wire.tool_client import ToolClient
 
 LOG_LINES = 60
 TIMEOUT_S = 60.0
+QUICK_DEATHS = {
+    "heartbeat_timeout_ms": 3_000,
+    "heartbeat_timeout_protected_ms": Config().heartbeat_timeout_protected_ms,
+}
+"""Settings for a test that waits until silent nodes are declared dead. Each simulated second costs CPU time."""
 
 
 def simulated(*, nodes=1, cpus=2, driver_cpus=0, store_bytes=64 << 20, seeds=(0,), stable=False, **layout):
@@ -135,7 +141,7 @@ class SimulatedCluster:
 
     def query(self, host, what, **arguments):
         """Sends one query of the command-line tools to a node."""
-        with self._connect(host) as tool:
+        with self.connect(host) as tool:
             return tool.query(what, **arguments)
 
     def begin_drain(self, host, deadline_s=300.0, reason="by a test"):
@@ -145,7 +151,7 @@ class SimulatedCluster:
     def drain(self, host, deadline_s=300.0, reason="by a test"):
         """Drains a node, which must lose nothing and exit with status 0. Returns its last progress report."""
         host.expects_exit = True
-        with self._connect(host) as tool:
+        with self.connect(host) as tool:
             state = tool.query("drain", deadline_s=deadline_s, reason=reason)
             while state["lost"] is None:
                 state = tool.query("drain_watch")
@@ -153,6 +159,7 @@ class SimulatedCluster:
         assert self.wait_for_exit(host) == 0
         return state
 
-    def _connect(self, host):
+    def connect(self, host, timeout_s=TIMEOUT_S):
+        """A connection to a node, as the command-line tools have."""
         endpoint = f"tcp:{host.machine.address}:{host.spec.port}"
-        return ToolClient(endpoint, bytes.fromhex(TOKEN), timeout_s=TIMEOUT_S)
+        return ToolClient(endpoint, bytes.fromhex(TOKEN), timeout_s=timeout_s)

@@ -23,7 +23,7 @@ from support.simulated.durable_actors import (
     ledger,
     place_of,
 )
-from support.simulation import id_of, simulated
+from support.simulation import QUICK_DEATHS, id_of, simulated
 
 import ftray
 from ftray import system
@@ -355,7 +355,7 @@ def consume(queue, count):
 
 
 @pytest.mark.slow
-@simulated(nodes=0, driver_cpus=4, seeds=range(10))
+@simulated(nodes=0, driver_cpus=4, seeds=range(10), settings=QUICK_DEATHS)
 def test_queues_and_references_under_faults_of_all_kinds(cluster):
     for _ in range(3):
         add_spot(cluster)

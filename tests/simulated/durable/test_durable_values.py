@@ -23,7 +23,7 @@ from support.simulated.durable_actors import (
     slowly,
     warnings_in,
 )
-from support.simulation import id_of, simulated
+from support.simulation import QUICK_DEATHS, id_of, simulated
 
 import ftray
 from ftray import system
@@ -290,7 +290,7 @@ def detached(name, **options):
 
 
 @LOGS
-@simulated(nodes=0, driver_on_head=False)
+@simulated(nodes=0, driver_on_head=False, settings=QUICK_DEATHS)
 def test_references_in_a_detached_state_outlast_power_cycles(cluster, every):
     add_spot(cluster), add_spot(cluster)
     actor = detached("registry", checkpoint_every=every)

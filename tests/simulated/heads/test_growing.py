@@ -142,7 +142,8 @@ def test_a_power_cut_during_the_conversion_loses_no_write(cluster):
 
     sim.later(0.0, cut_once_begun)
     try:
-        cluster.query(first, "replicate")
+        with cluster.connect(first, timeout_s=1.0) as tool:  # A machine without power does not answer.
+            tool.query("replicate")
     except (OSError, FtrayError):
         pass
     wait_until(lambda: not first.machine.powered, LIMIT_S)
