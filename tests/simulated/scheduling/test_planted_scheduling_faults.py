@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.memory.logic import heap_estimates
+from ftray.memory import heap_estimates
 from ftray.raylet.leasing.fences import LeaseFences
 from ftray.scheduling.admission import BlockedWorkerLimit
 from ftray.scheduling.leases import LeaseScheduler
