@@ -23,6 +23,8 @@ PICKLED_AS = {
     "ftray.worker.objects.refs": "ftray.worker.refs",
     "ftray.worker.submission.streams": "ftray.worker.streams",
     "ftray.worker.execution.gpus": "ftray.worker.gpus",
+    "ftray.checkpoints.api.functions": "ftray.api.checkpointing",
+    "ftray.checkpoints.api.evidence": "ftray.api.checkpoint_evidence",
 }
 """The name in pickles, by the module that has the code."""
 

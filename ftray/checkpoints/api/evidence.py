@@ -36,6 +36,7 @@ from ftray.checkpoints.witness import Fact, Source, Witness
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
 from ftray.runtime_env import HOOK_URI, RuntimeEnv, decode, merge
+from ftray.serialization.pickled_names import stable_name
 from ftray.wire.placement import is_driver_node, labels_of
 from ftray.worker.core import Core, get_core
 from ftray.worker.objects.refs import ObjectRef
@@ -136,6 +137,7 @@ def source_of(label: bytes, site: Site, driver: Address) -> Source:
 # --- probes -----------------------------------------------------------------------------------------------------------
 
 
+@stable_name
 def examine(reports: list[bytes]) -> list[str]:
     """For each report, why it does not hold in this process. Runs as a task."""
     witness = witness_of(get_core())

@@ -42,6 +42,7 @@ from ftray.exceptions import SerializationError
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
 from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.reductions import Call as LoadsAs
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, get_core
@@ -95,11 +96,13 @@ def _job_of(core: Core, ask: bool) -> Job | None:
 # --- hashing ----------------------------------------------------------------------------------------------------------
 
 
+@stable_name
 def hash_value(value: Any) -> Identity:
     """The identity of an object's value. Also runs as a task."""
     return _identity(Fingerprinter(partial(substitute, None)), value)
 
 
+@stable_name
 def hash_first(value: Any) -> Identity:
     """The identity of a value, as the first release computed it."""
     return _identity(first_hasher(None), value)
@@ -367,9 +370,10 @@ def _reporting(items: Generator[Any, None, Any], witness: Witness, source: Sourc
             yield item.pop()
 
 
+@stable_name
 class Runner:
     """Calls a task's function in the scope that its ticket names, reports what it has used, and writes its large
-    results to their files. Pickles name this class: do not move it."""
+    results to their files."""
 
     _makes_spares = False
     """The default serves pickles that earlier releases have stored."""
