@@ -308,10 +308,8 @@ class Expectations:
                 errors.append(CRASHED)
             if crashes > kills:
                 errors.append(NODE_DIED)
-            if lost and call.retries == 0:
-                errors += [NOT_REBUILT, LOST] if faults.corruptions else ([NOT_REBUILT] if not spared else [])
-            elif lost and call.retries is not None:
-                errors += [EXHAUSTED, LOST] if faults.corruptions else [EXHAUSTED]
+            if lost:
+                errors += self._errors_of_lost_result(call, spared)
         if call.retries == 0 and not spared and self._cut_by_drain(call):
             errors += [CRASHED, NODE_DIED]
         if self._is_removed(call.where.group):
@@ -319,6 +317,15 @@ class Expectations:
             if lost:
                 errors.append(NOT_REBUILT)
         return _may(*errors)
+
+    def _errors_of_lost_result(self, call: s.Call, spared: bool) -> list[str]:
+        """The errors for the lost result of a task that has no retries left."""
+        if call.retries is None:
+            return []
+        error = NOT_REBUILT if call.retries == 0 else EXHAUSTED
+        if self._faults.corruptions:
+            return [error, LOST]
+        return [] if call.retries == 0 and spared else [error]
 
     def _is_spared(self, step: s.Call | s.Actor) -> bool:
         """Whether it is known that a step's runs, results and owned objects were on no node that died."""

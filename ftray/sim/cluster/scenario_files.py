@@ -228,6 +228,20 @@ def _place_problems(where: s.Where, program: Program) -> Problems:
 
 
 def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
+    if isinstance(step, s.Read | s.Wait | s.Prefetch) and not step.refs:
+        yield ("refs",), "'refs' is empty"
+    for path, name, letters in _uses_of(step):
+        if name not in live:
+            yield path, f"step {step.id} uses {name!r}, which no earlier step defines, or which was dropped"
+        elif name[0] not in letters:
+            wanted = " or ".join(_VARIABLES[letter] for letter in letters)
+            yield path, f"{name!r} is {_VARIABLES[name[0]]}; this must be {wanted}"
+        elif isinstance(step, s.Open) and not is_box(live[name]):
+            yield path, f"{name!r} is not a box, so it cannot be opened"
+
+
+def _uses_of(step: Step) -> list[tuple[user_files.Path, str, str]]:
+    """The variables that a step uses: each one's place in the step, its name, and the first letters it may have."""
     uses: list[tuple[user_files.Path, str, str]] = []
     if isinstance(step, s.Call | s.Actor):
         uses += [(("args", index, "ref"), arg.ref, "r") for index, arg in enumerate(step.args)]
@@ -244,16 +258,7 @@ def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
     else:
         key = "refs" if "refs" in step.__struct_fields__ else "target"
         uses += [((key,), name, _TARGETS.get(_action(step), "rgapq")) for name in step.uses]
-        if key == "refs" and not uses:
-            yield (key,), "'refs' is empty"
-    for path, name, letters in uses:
-        if name not in live:
-            yield path, f"step {step.id} uses {name!r}, which no earlier step defines, or which was dropped"
-        elif name[0] not in letters:
-            wanted = " or ".join(_VARIABLES[letter] for letter in letters)
-            yield path, f"{name!r} is {_VARIABLES[name[0]]}; this must be {wanted}"
-        elif isinstance(step, s.Open) and not is_box(live[name]):
-            yield path, f"{name!r} is not a box, so it cannot be opened"
+    return uses
 
 
 def _durability_problems(step: Step, live: dict[str, Step]) -> Problems:
