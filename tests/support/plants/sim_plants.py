@@ -94,7 +94,7 @@ def a_set_decides_in_raylets() -> Iterator[None]:
 
 def program(plant: str) -> str:
     """What a worker runs in place of its usual program."""
-    return f"import sim_plants; sim_plants.work_with({plant!r})"
+    return f"from support.plants import sim_plants; sim_plants.work_with({plant!r})"
 
 
 def work_with(plant: str) -> None:
