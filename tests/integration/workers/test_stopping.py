@@ -104,7 +104,8 @@ time.sleep(600)
 """
 
 
-@pytest.mark.parametrize("joins", [True, False])
+# The command recognises a driver's own cluster by the parent of its node.
+@pytest.mark.parametrize("joins", [True, pytest.param(False, marks=pytest.mark.cold_starts)])
 def test_a_driver_that_was_not_submitted_is_stopped(session, joins):
     with Driver(STUBBORN.format(arguments=repr(session["address"]) if joins else "num_cpus=0")) as driver:
         job_id, address = driver.wait_for("job").split()
