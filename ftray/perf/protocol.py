@@ -1,4 +1,4 @@
-"""What the runner asks of a child process, and how the child answers.
+"""The runner's request to a child process, and the child's answers.
 
 Role: shell, standard library only, because Ray's interpreter lacks our dependencies. The child appends a line of JSON
 to a file for each sample, so the samples of a slow system survive its timeout.
@@ -49,7 +49,7 @@ class Request:
 
 @dataclass(slots=True)
 class Answers:
-    """What one child has recorded."""
+    """The answers that one child has recorded."""
 
     samples: list[Sample] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

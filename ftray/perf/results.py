@@ -18,7 +18,7 @@ Outcome = Literal["measured", "unfinished", "failed"]
 
 @dataclass(slots=True)
 class Result:
-    """What the runner has found for one row. The keys are the labels of systems."""
+    """The measurements of one row. The keys are the labels of systems."""
 
     row: Row
     samples: dict[str, list[Mapping[str, float]]] = field(default_factory=dict)

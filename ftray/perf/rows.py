@@ -37,7 +37,7 @@ class UsageError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """What the rows of one sub-package share."""
+    """The properties that the rows of one sub-package share."""
 
     name: str
     description: str
@@ -82,7 +82,7 @@ class System:
 
 FTRAY = System(OURS)
 RAY = System("ray", variables={"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"})
-"""With that variable Ray uses the loopback address, on Linux too."""
+"""The variable makes Ray use the loopback address, on Linux too."""
 DASK = System("dask")
 
 

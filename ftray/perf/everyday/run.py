@@ -24,7 +24,7 @@ FORK = multiprocessing.get_context("fork")
 
 @dataclass
 class Run:
-    """What a program is given: its side of the comparison, its scale, and the means to time itself."""
+    """A program's argument: its side of the comparison, its scale, and the means to time itself."""
 
     on_ftray: bool
     scale: float

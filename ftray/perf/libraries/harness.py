@@ -97,8 +97,12 @@ def running(
     with (folder / "output").open("wb") as output:
         process = subprocess.Popen(
             [*launcher, str(PROGRAMS / program), *arguments],
-            env={**inherited, **own, **environment}, cwd=folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-        )  # fmt: skip
+            env={**inherited, **own, **environment},
+            cwd=folder,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+        )
     try:
         yield Run(process, folder)
     finally:

@@ -89,7 +89,7 @@ def waiting(run: Run, dependent: bool) -> None:
 
 def put(run: Run) -> None:
     """The median time of 30 puts of 100 MB, into memory that the store has used before."""
-    import numpy as np  # not at the top, so that it is not part of the driver's memory in the other rows
+    import numpy as np  # An import at the top would add to the driver's memory in the other rows.
 
     api = run.system.api
     block = np.arange(PUT_BYTES // 8)

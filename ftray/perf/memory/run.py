@@ -31,7 +31,7 @@ def private_bytes() -> int:
 
 @dataclass
 class Run:
-    """What a program is given: its system, its scale, and the figures that it fills in."""
+    """A program's argument: its system, its scale, and the figures that it fills in."""
 
     system: RunningSystem
     scale: float = 1.0

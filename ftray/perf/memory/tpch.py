@@ -19,7 +19,7 @@ from .tpch_queries import QUERIES
 
 READERS = ("pyarrow.dataset", "pyarrow.parquet", "dask.dataframe.io.parquet.arrow")
 KILL_AT = 0.6
-"""When the node is killed, as a share of the query's undisturbed time."""
+"""The time of the kill, as a share of the query's undisturbed time."""
 
 
 def _compute(run: Run, number: int) -> pd.DataFrame:

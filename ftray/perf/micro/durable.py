@@ -34,7 +34,7 @@ def calls_in_flight(system: Any) -> Samples:
 def _times_plain(system: Any, method: str, entries: int, calls: int) -> Samples:
     """The time of a call of a durable actor, in times that of an ordinary actor on the same node."""
 
-    class Catalog:  # here, since other systems' interpreters import this module without ftray's dependencies
+    class Catalog:  # Defined here, because Ray's interpreter imports this module without ftray's dependencies.
         def __init__(self) -> None:
             self.entries = {number: number for number in range(entries)}
             self.exports = 0

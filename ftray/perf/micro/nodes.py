@@ -32,7 +32,7 @@ PLACES = 1_000.0
 BALANCED_TASKS = 10_000
 BALANCED_S = (0.001, 0.1)
 BALANCED_CPUS = 8
-"""Per node. The tasks sleep, so they need no real CPUs."""
+"""The CPUs of each node. The tasks sleep, so they need no real CPUs."""
 SPARE = "spare"
 READY_S = 1.0
 """The time for a new node to warm up its workers, like the others."""

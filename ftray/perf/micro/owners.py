@@ -51,5 +51,5 @@ def returned_references(system: Any) -> Samples:
 
 
 def returned_references_on_nodes(system: Any) -> Samples:
-    """The same with many tasks in flight and the records on another node."""
+    """The share of `returned_references`, with many tasks in flight and the records on another node."""
     return _shares(system, 2, IN_FLIGHT)

@@ -93,7 +93,7 @@ class Block:
 
 
 def make_block(size_bytes: int) -> Block:
-    # Not zeros: unwritten zero pages are a single page in the CPU's cache.
+    # The bytes are random, because unwritten zero pages are a single page in the CPU's cache.
     data = bytearray(os.urandom(1_000_000) * (size_bytes // 1_000_000 + 1))
     del data[size_bytes:]
     return Block(data)

@@ -18,7 +18,7 @@ from ftray.perf.micro.measures import Samples, rates
 from ftray.perf.micro.nodes import PLACES, TASKS, Nodes, transfers
 
 SAMPLES = 3
-"""Of each cluster."""
+"""The number of samples that are taken on each cluster."""
 
 
 def hide_sockets(_: str = "") -> None:

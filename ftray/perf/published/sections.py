@@ -1,4 +1,4 @@
-"""What docs/benchmarks.md shows: its sections, their methods and their rows, and the README's summary of them.
+"""The sections of docs/benchmarks.md, with their methods and their rows, and the README's summary of them.
 
 Role: pure data. The rows are those of other suites. They all run in one environment, so one Ray is behind all figures.
 """
