@@ -153,7 +153,7 @@ test-all: ## all tests on each supported Python that is installed, then test-con
 	    python=$$(.ci/find-python $$version) || continue; \
 	    found="$$found $$version"; \
 	    echo "== Python $$version: $$python"; \
-	    $(MAKE) --no-print-directory -k test test-heavy test-slow test-marked test-long VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
+	    $(MAKE) --no-print-directory -k test test-heavy test-slow test-long VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
 	done; \
 	[ -n "$$found" ] || { echo "no supported Python found" >&2; exit 1; }; \
 	for target in test-conda test-external test-providers test-libraries; do \

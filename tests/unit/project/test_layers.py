@@ -461,7 +461,7 @@ def test_the_code_map_has_the_packages_and_fits_one_screen() -> None:
     rows = [line.split("|")[1] for line in code_map.splitlines() if line.startswith("| ")]
     shown = {name for row in rows for name in re.findall(r"`(\w+)/`", row)}
     packages = {path.parent.name for path in ROOT.glob("ftray/*/__init__.py")}
-    assert shown == packages - {"demo", "user_input"}
+    assert shown == packages
     assert len(code_map.splitlines()) <= 35
 
 
