@@ -311,7 +311,7 @@ def test_exit_actor() -> None:
     wait_for_none(lambda: is_running(pid), what="the actor's process")
     with pytest.raises(exceptions.ActorDiedError):
         ftray.get(leaver.pid.remote(), timeout=20)
-    with pytest.raises(RuntimeError, match="only in a task or an actor method"):
+    with pytest.raises(RuntimeError, match="methods of actors"):
         ftray.exit_actor()
 
 
