@@ -11,9 +11,8 @@ from support.processes import wait_for_file, wait_until
 from support.simulated.durable_actors import (
     LARGE,
     LOGS,
-    SPOT,
     Account,
-    add_spot,
+    accounts,
     assert_logs_empty,
     die,
     get,
@@ -44,17 +43,6 @@ def die_once(path):
     if not path.exists():
         path.touch()
         die()
-
-
-def accounts(cluster, count=2, spots=2, **options):
-    cluster.add_node(1, resources={"steady": 1})
-    for _ in range(spots):
-        add_spot(cluster)
-    remote = ftray.remote(durable=True, **options)(Account)
-    others = remote.options(resources={"steady": 0.01})
-    made = [remote.options(**SPOT).remote(), *(others.remote() for _ in range(count - 1))]
-    get([account.read.remote() for account in made])
-    return made
 
 
 @FAULTS

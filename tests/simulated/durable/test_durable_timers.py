@@ -7,10 +7,9 @@ import signal
 import time
 
 import pytest
-from simulated.durable.test_durable_actors import die, get, place_of
-from simulated.durable.test_durable_outbox import Account, accounts, warnings_in
-from simulated.durable.test_held_state import Checked, cycle_power, files_of
 from support.processes import wait_until
+from support.simulated.committed_state import Checked, cycle_power, files_of
+from support.simulated.durable_actors import Account, accounts, die, get, place_of, warnings_in
 from support.simulation import id_of, simulated
 
 import ftray

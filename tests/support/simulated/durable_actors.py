@@ -172,3 +172,14 @@ def assert_logs_empty(*actors):
 
 def warnings_in(cluster, text):
     return [line for line in cluster.world.sim.log if text in line]
+
+
+def accounts(cluster, count=2, spots=2, **options):
+    cluster.add_node(1, resources={"steady": 1})
+    for _ in range(spots):
+        add_spot(cluster)
+    remote = ftray.remote(durable=True, **options)(Account)
+    others = remote.options(resources={"steady": 0.01})
+    made = [remote.options(**SPOT).remote(), *(others.remote() for _ in range(count - 1))]
+    get([account.read.remote() for account in made])
+    return made

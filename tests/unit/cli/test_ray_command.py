@@ -62,7 +62,7 @@ def test_labels_and_folders(started, tmp_path):
     ("words", "error"),
     [
         (["--head", "--labels=zone"], "KEY=VALUE"),
-        (["--head", '--labels={"a": 1}'], "a text"),
+        (["--head", '--labels={"a": 1}'], "must be a string"),
         (["--address=auto"], "no node"),
     ],
 )

@@ -20,7 +20,7 @@ RUNS_OTHER_TESTS = "tests/simulated/sim/test_replanted_bugs.py"
 def test_no_module_imports_a_test_module():
     paths = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("property_tests/*.py")]
     found = [str(path.relative_to(ROOT)) for path in paths if IMPORT_OF_TESTS.search(path.read_text("utf-8"))]
-    assert found == [RUNS_OTHER_TESTS]
+    assert sorted(found) == [RUNS_OTHER_TESTS]
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ def test_a_full_archive_shrinks_its_largest_nodes_and_forgets_the_first_dead():
 @pytest.mark.parametrize("name", ["../token", "/etc/passwd", "worker-1.out\n", "<b>.log", "", "worker-1.out.1"])
 def test_an_update_with_another_name_changes_nothing(name):
     head = ArchiveStore()
-    with pytest.raises(ValueError, match="no log"):
+    with pytest.raises(ValueError, match="not a log"):
         head.add("n", update(Piece(OUT, 0, b"x"), Piece(name, 0, b"x")), 1.0)
     assert not head.size_bytes and not head.names("n")
 

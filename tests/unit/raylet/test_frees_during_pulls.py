@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unit.raylet.test_pull_manager import OBJECT, SIZE, THERE, Node, in_node, node  # noqa: F401, `node` is a fixture
+from support.pulling_node import OBJECT, SIZE, THERE, Node, in_node, node_fixture  # noqa: F401
 
 from ftray.raylet.objects.transfers import Fetched
 from ftray.wire.messages import ReleaseObjects
@@ -12,7 +12,7 @@ OWNER = b"owner"
 
 
 @in_node
-async def test_an_object_that_is_freed_during_its_take_over_leaves_no_primary_copy(node: Node) -> None:  # noqa: F811
+async def test_an_object_that_is_freed_during_its_take_over_leaves_no_primary_copy(node: Node) -> None:
     errors = []
     place = RemoteLocation(THERE, SIZE, OWNER, THERE)
     node.pulls.take_over({OBJECT: place}, lambda object_id, error: errors.append(error))
@@ -25,7 +25,7 @@ async def test_an_object_that_is_freed_during_its_take_over_leaves_no_primary_co
 
 
 @in_node
-async def test_a_copy_that_arrives_after_its_owners_death_is_freed(node: Node) -> None:  # noqa: F811
+async def test_a_copy_that_arrives_after_its_owners_death_is_freed(node: Node) -> None:
     reader, _ = node.client(b"reader")
     node.store.note_dead(OWNER)
     await node.want(reader)
