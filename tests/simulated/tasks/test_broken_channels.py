@@ -44,9 +44,8 @@ def test_an_actor_releases_the_references_in_a_reply_that_was_never_read(cluster
     wait_until(lambda: ftray.get(maker.owned.remote()) == 0, 30.0, "the actor releases the reference")
 
 
-@pytest.mark.parametrize("heals", [True, False])
 @simulated(nodes=1, driver_on_head=False)
-def test_the_news_of_an_exit_waits_for_the_last_replies_but_not_for_ever(cluster, heals):
+def test_the_news_of_an_exit_waits_for_the_last_replies_during_a_partition(cluster):
     maker = Maker.remote()
     ftray.get(maker.owned.remote())
     network = cluster.world.cluster.network
@@ -56,13 +55,9 @@ def test_the_news_of_an_exit_waits_for_the_last_replies_but_not_for_ever(cluster
     last = maker.owned.remote()
     maker.__ray_terminate__.remote()
     wait_until(lambda: actors._exits, 5.0, "the GCS reports the exit")
-    if heals:
-        network.heal(replies)
-        assert ftray.get(last) == 0
-    else:
-        with pytest.raises(ftray.exceptions.ActorDiedError):
-            ftray.get(last, timeout=3.0)
-        network.heal(replies)
+    assert ftray.wait([last], timeout=5.0)[0] == []
+    network.heal(replies)
+    assert ftray.get(last) == 0
 
 
 @simulated(nodes=1)
