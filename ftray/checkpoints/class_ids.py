@@ -2,6 +2,9 @@
 
 Role: shell. A class that is pickled by value carries a random id, by which processes recognise it. A record notes the
 name for each id, and a later run replaces the ids with its own. The key covers the classes' code, so it is unchanged.
+
+Ids are also replaced in pickles that the value contains, such as bytes from `__getstate__`. The result is what this run
+would have computed. Without that, the nested pickle would load as another class.
 """
 
 from __future__ import annotations
@@ -13,8 +16,6 @@ from mmap import mmap
 from cloudpickle import cloudpickle
 
 from ftray.checkpoints.fingerprint import class_name, find_by_name
-from ftray.checkpoints.opcodes import opcodes_among
-from ftray.serialization.codec import pickle_start
 
 _TEXT_OF_32 = b"\x8c\x20"
 _ID = re.compile(_TEXT_OF_32 + b"([0-9a-f]{32})")
@@ -28,9 +29,9 @@ def ids_in(pickled: bytes) -> list[str]:
 
 
 def known_names(ids: Iterable[str]) -> dict[str, str]:
-    """The names of those classes that this process has."""
+    """The names of those classes that this process has. cloudpickle also gives ids to type variables."""
     found = {each: cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(each) for each in ids}  # noqa: SLF001
-    return {each: class_name(kind) for each, kind in found.items() if kind is not None}
+    return {each: class_name(kind) for each, kind in found.items() if isinstance(kind, type)}
 
 
 def current_ids(names: Mapping[str, str], used: Iterable[type]) -> dict[str, str]:
@@ -44,23 +45,17 @@ def current_ids(names: Mapping[str, str], used: Iterable[type]) -> dict[str, str
             found = [named]
         if not found:
             sent = list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)  # noqa: SLF001
-            found = [kind for kind in sent if class_name(kind) == name]
+            found = [kind for kind in sent if isinstance(kind, type) and class_name(kind) == name]
         if len(found) == 1 and stored.count(name) == 1:  # else the name does not say which class is meant
             ids[old] = cloudpickle._get_or_create_tracker_id(found[0])  # noqa: SLF001
     return ids
 
 
 def replace_ids(payload: bytearray | mmap, ids: Mapping[str, str]) -> None:
-    """Replaces the ids of classes in a serialized value. Data that contains one, such as a nested pickle, is kept."""
-    replacements = {}
     for old, new in ids.items():
-        if old == new or len(old) != len(new):
-            continue
-        pickled = _TEXT_OF_32 + old.encode()
-        offset = payload.find(pickled, 0)
-        while offset >= 0:
-            replacements[offset] = _TEXT_OF_32 + new.encode()
-            offset = payload.find(pickled, offset + 1)
-    if replacements:
-        for offset in opcodes_among(payload, pickle_start(payload), replacements):
-            payload[offset : offset + len(replacements[offset])] = replacements[offset]
+        before = _TEXT_OF_32 + old.encode()
+        after = _TEXT_OF_32 + new.encode()
+        at = payload.find(before, 0) if len(before) == len(after) else -1
+        while at >= 0:
+            payload[at : at + len(before)] = after
+            at = payload.find(before, at + len(before))

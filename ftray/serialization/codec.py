@@ -35,7 +35,7 @@ from collections.abc import Callable, Iterable, Sequence
 from io import BytesIO
 from pickle import PickleBuffer, dumps, loads
 from struct import Struct
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from typing import Any, SupportsIndex
 
 import msgspec
 
@@ -56,9 +56,6 @@ from ftray.serialization.pickler import (
 )
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.user_signals import raised_by_handler
-
-if TYPE_CHECKING:
-    from mmap import mmap
 
 POP = b"0"
 """The pickle opcode that discards the top of the stack."""
@@ -371,14 +368,6 @@ def _pickle_in(payload: bytes | bytearray | memoryview) -> bytes | bytearray | m
         return payload
     *_, count, length = _HEAD.unpack_from(payload)
     return memoryview(payload)[_HEAD.size + 8 * count :][:length]
-
-
-def pickle_start(payload: bytes | bytearray | mmap) -> int:
-    """The offset of the pickle in a valid payload."""
-    if payload[0] != PACKED:
-        return 0
-    count: int = _HEAD.unpack_from(payload)[3]
-    return _HEAD.size + 8 * count
 
 
 def _load_packed(payload: bytes | bytearray | memoryview, load: Callable[..., Any]) -> Any:

@@ -1,17 +1,16 @@
-"""Checkpoints change tickets and the ids of classes in pickles, and never the user's data."""
+"""Checkpoints change tickets and the ids of classes in pickles."""
 
 from __future__ import annotations
 
 import dataclasses
 import pickle
-import pickletools
+import typing
 
 import cloudpickle
 import pytest
 
 from ftray.checkpoints import class_ids
 from ftray.checkpoints.keys import ticket_of, ticket_offset, with_ticket
-from ftray.checkpoints.opcodes import opcodes_among
 from ftray.serialization.codec import LARGE_BYTES, deserialize, serialize, serialize_args
 from ftray.worker.objects.refs import ObjectRef
 
@@ -44,28 +43,33 @@ def new_class():
     return Point
 
 
-@pytest.mark.parametrize("padding", [0, 3 * LARGE_BYTES], ids=["in a frame", "outside of frames"])
-@pytest.mark.parametrize("is_buffer", [False, True], ids=["in band", "out of band"])
-def test_a_stored_instance_gets_the_new_class_and_a_pickle_among_its_data_stays_as_it_is(padding, is_buffer):
-    stored_class = new_class()
-    current_class = new_class()
-    blob = cloudpickle.dumps(stored_class(1)) + bytes(padding)
-    data = pickle.PickleBuffer(blob) if is_buffer else blob
-    serialized = serialize([data, list(map(str, range(20_000))), stored_class(2), bytearray(blob)])
+def loaded_in_a_later_run(value, used):
+    serialized = serialize(value)
     names = class_ids.known_names(class_ids.ids_in(serialized.inband))
     payload = bytearray(serialized.to_bytes())
-    class_ids.replace_ids(payload, class_ids.current_ids(names, [current_class]))
-    before, _, point, after = deserialize(payload)
-    assert point == current_class(2)
-    assert bytes(before) == bytes(after) == blob
+    class_ids.replace_ids(payload, class_ids.current_ids(names, used))
+    return deserialize(payload)
 
 
-@pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
-def test_opcodes_are_found_where_pickletools_finds_them(protocol):
-    value = [1 << 200, 1.5, "a\n", ValueError("b"), bytes(range(256)) * 300, ["." * 200 + str(n) for n in range(500)]]
-    pickled = pickle.dumps(value, protocol)
-    expected = [3 + offset for _, _, offset in pickletools.genops(pickled)]
-    payload = bytearray(b"abc" + pickled + pickled)
-    assert opcodes_among(payload, 3, range(len(payload))) == expected
-    for offset in (expected[-2], expected[-1] + 1, len(payload) - 2):  # These skip frames.
-        assert opcodes_among(payload, 3, [offset]) == ([offset] if offset in expected else [])
+def test_a_stored_instance_gets_the_new_class_also_in_a_nested_pickle():
+    stored_class = new_class()
+    current_class = new_class()
+    point, nested = loaded_in_a_later_run([stored_class(1), cloudpickle.dumps(stored_class(2))], [current_class])
+    assert [point, pickle.loads(nested)] == [current_class(1), current_class(2)]
+
+
+def new_generic_class():
+    T = typing.TypeVar("T")
+
+    class Box(typing.Generic[T]):
+        def pick(self, value: T) -> T:
+            return value
+
+    return Box
+
+
+def test_a_stored_instance_of_a_generic_class_gets_the_new_class():
+    stored_class = new_generic_class()
+    assert type(loaded_in_a_later_run(stored_class(), [])) is stored_class
+    current_class = new_generic_class()
+    assert type(loaded_in_a_later_run(stored_class(), [current_class])) is current_class
