@@ -33,4 +33,5 @@ def eventually(condition: Callable[[], object]) -> None:
 
 def cli(cluster: Cluster, *words: str, group: str = "job") -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "ftray.cli", group, *words]
-    return subprocess.run(command, env=os.environ | cluster.environ, capture_output=True, text=True, check=False)
+    environ = os.environ | cluster.environ | {"COLUMNS": "160"}  # pytest's readline may have set it to 80.
+    return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)

@@ -376,10 +376,10 @@ def test_changes_succeed_if_the_leaders_answer_is_lost(cluster: Cluster, monkeyp
     ask = heads_cli._Heads.ask
     lost = []
 
-    def lose_answer(self: Any, head: str, what: str, **arguments: Any) -> Any:
-        answer = ask(self, head, what, **arguments)
-        if what != "heads":
-            lost.append(what)
+    def lose_answer(self: Any, head: str, query: Any) -> Any:
+        answer = ask(self, head, query)
+        if query.what != "heads":
+            lost.append(query.what)
             raise ConnectionResetError("the leader has stopped")
         return answer
 

@@ -342,7 +342,7 @@ GROUP = PlacementGroup(b"g" * 16, [{"CPU": 1.0}, {"GPU": 1.0}])
         ({"scheduling_strategy": 7}, "scheduling_strategy of the remote"),
         ({"placement_group": "mine"}, "must be a PlacementGroup or None, not 'mine'"),
         ({"placement_group_bundle_index": 0}, "needs a placement_group"),
-        ({"placement_group": GROUP, "placement_group_bundle_index": 2}, "2 is out of range: .* has 2 bundles"),
+        ({"placement_group": GROUP, "placement_group_bundle_index": 2}, "out of range: the placement group has 2"),
         ({"placement_group": GROUP, "placement_group_bundle_index": False}, "must be an index"),
         ({"placement_group": GROUP, "num_cpus": 2}, "which no bundle of its placement group has"),
         ({"placement_group": GROUP, "placement_group_bundle_index": 1, "num_cpus": 1}, "bundle 1 of its"),
