@@ -86,7 +86,7 @@ def lose_a_busy_node(cluster, folder, kill):
     assert 0 < restart["after_s"] <= incident["recovery_s"] < 5
 
 
-@simulated(seeds=(0, 1))
+@simulated()
 def test_a_dead_node_is_one_incident_with_its_tasks_objects_and_actor(cluster, tmp_path):
     lose_a_busy_node(cluster, tmp_path, cluster.kill_node)
     assert len(settled(cluster)) == 1
@@ -238,7 +238,7 @@ def test_a_drain_is_an_incident_without_severity(cluster):
     assert outcomes(incident) == {"actors_restarted": 1}
 
 
-@simulated(seeds=(0, 1))
+@simulated()
 def test_crashes_are_incidents_and_routine_ends_are_not(cluster, tmp_path):
     @ftray.remote
     def crash_once(marker):

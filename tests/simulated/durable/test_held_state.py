@@ -161,7 +161,7 @@ def test_a_full_replica_is_passed_over(cluster):
 
 
 @pytest.mark.slow
-@simulated(nodes=2, driver_on_head=False, seeds=(0, 1))
+@simulated(nodes=2, driver_on_head=False)
 def test_a_detached_actor_survives_power_cuts_during_calls(cluster):
     counter = Checked(cluster, lifetime="detached", name="counter")
     for delay_s in (0.0, 0.001, 0.003):

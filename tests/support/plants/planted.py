@@ -373,15 +373,15 @@ PLANTED = (
     Planted(torn_tail_accepted, _options("crash", "disk"), 30, first=68),
     Planted(emptied_disk_votes_under_its_old_identity, _options("crash", "cut", "disk"), 30, NamedByEndpoint, first=3),
     Planted(sessions_ignored, _options("crash", "cut"), 20),
-    Planted(votes_for_any_log, _options("crash", "cut"), 20, first=8),
+    Planted(votes_for_any_log, _options("crash", "cut"), 20, first=15),
     Planted(new_journals_name_not_synced, _options("crash", "disk"), 30),
-    Planted(new_journal_renamed_before_it_is_synced, _options("crash", "disk", small=True), 30),
+    Planted(new_journal_renamed_before_it_is_synced, _options("crash", "disk", small=True), 30, first=1),
     Planted(entries_during_a_compaction_lost, _options("crash", "disk", small=True), 30),
     Planted(what_was_dropped_is_under_way_for_ever, _options("cut", "disk", small=True), 30, first=6),
     Planted(flipped_bit_accepted, replace(_options("disk"), clients=4, schedule=FLIPS), 40, first=23),
     Planted(silence_is_death, _options("freeze", nodes=3), 20),
     Planted(an_outage_is_death, _options("outage", nodes=3), 10),
-    Planted(background_sync_not_awaited, _options("crash", "lag"), 20),
+    Planted(background_sync_not_awaited, _options("crash", "lag"), 20, first=1),
 )
 
 

@@ -235,6 +235,8 @@ def test_a_stale_acknowledgement_is_found(monkeypatch: pytest.MonkeyPatch) -> No
             wrong = _History(seed, options)
             wrong.run()
             found += [problem for problem in wrong.problems if "to have entry" in problem]
+        if led > 3 and found:
+            break
     assert led > 3 and found
 
 
@@ -285,7 +287,9 @@ def test_votes_that_a_compaction_loses_are_found(monkeypatch: pytest.MonkeyPatch
             wrong = _VoteWhileCompacting(seed, options)
             wrong.run()
             found += wrong.problems
-    assert any("has restarted with term" in problem for problem in found), found
+        if any("has restarted with term" in problem for problem in found):
+            return
+    pytest.fail(f"no seed shows the lost vote: {found}")
 
 
 def test_a_follower_that_goes_in_circles_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -297,4 +301,6 @@ def test_a_follower_that_goes_in_circles_is_found(monkeypatch: pytest.MonkeyPatc
         with monkeypatch.context() as patch:
             gaps_move_a_follower_forward(patch)
             stuck.append(_Gap(seed, options).run())
+        if any(stuck):
+            break
     assert any(stuck)

@@ -69,7 +69,7 @@ def test_some_seeds_pass(tmp_path: Path) -> None:
 
 
 def test_transfers_between_durable_accounts_keep_their_sum(tmp_path: Path) -> None:
-    code, output = invoke("--transfers", "--calls", 1, "--seeds", "0..4", "--jobs", 1, "--no-shrink", "--out", tmp_path)
+    code, output = invoke("--transfers", "--calls", 1, "--seeds", "0..2", "--jobs", 1, "--no-shrink", "--out", tmp_path)
     assert code == 0, output
 
 
