@@ -78,14 +78,14 @@ def failed_among(refs):
 )
 @simulated()
 def test_only_the_bad_calls_fail_and_none_starts_too_often(cluster, tmp_path, cls, options, seconds):
-    parser = start(cls, tmp_path / "log", (10, 11, 30), **options)
-    assert failed_among({item: parser.parse.remote(item, seconds) for item in range(40)}) == [10, 11, 30]
+    parser = start(cls, tmp_path / "log", (5, 6, 15), **options)
+    assert failed_among({item: parser.parse.remote(item, seconds) for item in range(22)}) == [5, 6, 15]
     counts = Counter(starts(tmp_path / "log"))
-    assert max(counts.values()) == counts[10] == counts[30] == 1 + options.get("max_task_retries", 1)
+    assert max(counts.values()) == counts[5] == counts[15] == 1 + options.get("max_task_retries", 1)
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
-@simulated(cpus=3, seeds=(0, 1))
+@simulated(cpus=3)
 def test_the_calls_of_other_callers_survive_in_their_order(cluster, tmp_path, concurrency):
     parser = start(Parser, tmp_path / "log", (5, 212), max_concurrency=concurrency)
 

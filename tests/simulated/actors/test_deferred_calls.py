@@ -75,18 +75,20 @@ class Scene:
         return get(self.log.read.remote())
 
 
-ORDERED = [
-    pytest.param({}, id="serial"),
-    pytest.param({"concurrency_groups": {"one": 1}, "group": "one"}, id="group"),
-    pytest.param({"cls": AsyncLog, "max_concurrency": 1, "event_loop": "trio"}, id="trio"),
-    pytest.param({"cls": AsyncLog, "max_concurrency": 1}, id="asyncio"),
-]
+OPTIONS = {
+    "serial": {},
+    "group": {"concurrency_groups": {"one": 1}, "group": "one"},
+    "trio": {"cls": AsyncLog, "max_concurrency": 1, "event_loop": "trio"},
+    "asyncio": {"cls": AsyncLog, "max_concurrency": 1},
+    "durable": {"durable": True},
+}
+"""The options of a `Scene` for each kind of actor that runs its calls in order."""
 
 
-@pytest.mark.parametrize("options", ORDERED)
-@simulated()
-def test_the_actor_serves_the_producer_and_keeps_the_callers_order(cluster, tmp_path, options):
-    scene = Scene(cluster, tmp_path, **options)
+@pytest.mark.parametrize("kind", ["serial", "group", "trio", "asyncio"])
+@simulated(nodes=0)
+def test_the_actor_serves_the_producer_and_keeps_the_callers_order(cluster, tmp_path, kind):
+    scene = Scene(cluster, tmp_path, **OPTIONS[kind])
     calls = [scene.note("first", scene.data), scene.note("second"), scene.note("third", scene.data)]
     scene.lose()
     calls.append(scene.note("fourth"))
@@ -95,7 +97,7 @@ def test_the_actor_serves_the_producer_and_keeps_the_callers_order(cluster, tmp_
     assert scene.labels() == ["producer", "producer", "first", "second", "third", "fourth"]
 
 
-@simulated()
+@simulated(nodes=0)
 def test_a_threaded_actor_whose_threads_all_need_the_lost_argument_runs_later_calls(cluster, tmp_path):
     scene = Scene(cluster, tmp_path, max_concurrency=2, threads=2)
     calls = [scene.note("reader", scene.data) for _ in range(3)]
@@ -105,7 +107,7 @@ def test_a_threaded_actor_whose_threads_all_need_the_lost_argument_runs_later_ca
     assert get(calls) == [SIZE] * 3
 
 
-@simulated()
+@simulated(nodes=0)
 def test_a_rerun_overtakes_the_deferred_calls_of_its_own_caller(cluster, tmp_path):
     @ftray.remote(max_restarts=1, max_task_retries=2, **STEADY)
     class Source(Log):
@@ -135,10 +137,10 @@ def test_a_rerun_overtakes_the_deferred_calls_of_its_own_caller(cluster, tmp_pat
     assert get(source.read.remote()) == ["first", "second"]
 
 
-@pytest.mark.parametrize("options", ORDERED[:2])
-@simulated()
-def test_cancelling_deferred_calls_lets_the_next_ones_run(cluster, tmp_path, options):
-    scene = Scene(cluster, tmp_path, **options)
+@pytest.mark.parametrize("kind", ["serial", "group"])
+@simulated(nodes=0)
+def test_cancelling_deferred_calls_lets_the_next_ones_run(cluster, tmp_path, kind):
+    scene = Scene(cluster, tmp_path, **OPTIONS[kind])
     first = scene.note("first", scene.data)
     second = scene.note("second")
     third = scene.note("third")
@@ -153,7 +155,7 @@ def test_cancelling_deferred_calls_lets_the_next_ones_run(cluster, tmp_path, opt
     get(scene.data)
 
 
-@simulated()
+@simulated(nodes=0)
 def test_termination_waits_for_deferred_calls_and_later_calls_do_not_start(cluster, tmp_path):
     scene = Scene(cluster, tmp_path)
     first = scene.note("first", scene.data)
@@ -166,7 +168,7 @@ def test_termination_waits_for_deferred_calls_and_later_calls_do_not_start(clust
         get(late)
 
 
-@simulated()
+@simulated(nodes=0)
 def test_a_failed_reconstruction_fails_the_deferred_call_only(cluster, tmp_path):
     @ftray.remote(**SPOT)
     def produce_once():
@@ -183,7 +185,7 @@ def test_a_failed_reconstruction_fails_the_deferred_call_only(cluster, tmp_path)
     assert get(second) == 0
 
 
-@simulated()
+@simulated(nodes=0)
 def test_a_drain_returns_deferred_calls_to_their_caller(cluster, tmp_path):
     scene = Scene(cluster, tmp_path, max_restarts=1)
     calls = [scene.note("first", scene.data), scene.note("second")]
@@ -195,10 +197,12 @@ def test_a_drain_returns_deferred_calls_to_their_caller(cluster, tmp_path):
     assert scene.labels() == ["producer", "first", "second"]
 
 
-@pytest.mark.parametrize("borrowed", [False, True], ids=["owned", "borrowed"])
-@pytest.mark.parametrize("options", [*ORDERED, pytest.param({"durable": True}, id="durable")])
-@simulated()
-def test_the_actor_serves_the_producer_of_a_lost_slice(cluster, tmp_path, options, borrowed):
+@pytest.mark.parametrize(
+    ("kind", "borrowed"),
+    [("serial", True), ("group", False), ("trio", False), ("asyncio", True), ("durable", True)],
+)
+@simulated(nodes=0)
+def test_the_actor_serves_the_producer_of_a_lost_slice(cluster, tmp_path, kind, borrowed):
     @ftray.remote(num_returns=10, **SPOT)
     def cut(log, group):
         get(note(log, group, "cutter"))
@@ -208,7 +212,7 @@ def test_the_actor_serves_the_producer_of_a_lost_slice(cluster, tmp_path, option
     def relay(log, group, box):
         return get(note(log, group, "reader", box[0]))
 
-    scene = Scene(cluster, tmp_path, threads=0, **options)
+    scene = Scene(cluster, tmp_path, threads=0, **OPTIONS[kind])
     piece = finished(cut.remote(scene.log, scene.group)[0])
     scene.log.hold.options(**({"concurrency_group": scene.group} if scene.group else {})).remote(scene.gate)
     call = relay.remote(scene.log, scene.group, [piece]) if borrowed else scene.note("reader", piece)

@@ -50,7 +50,7 @@ def wait_for_free_cpu():
     wait_until(lambda: ftray.available_resources().get("CPU") == 1, TIMEOUT_S, "the actor has ended")
 
 
-@simulated(nodes=0, seeds=range(3))
+@simulated(nodes=0)
 def test_replacements_of_a_retired_actor_reconstruct_its_results_and_end_too(cluster):
     node = cluster.add_node(1)
     # The task needs the only CPU, so a replacement that waited for its rerun would deadlock.

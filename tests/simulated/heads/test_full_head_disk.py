@@ -13,10 +13,14 @@ from support.simulation import id_of, simulated
 import ftray
 from ftray import system
 from ftray.exceptions import ActorDiedError, GcsUnavailableError
+from ftray.gcs.client import RETRIES_MAX, RETRY_MS
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
 
 LIMIT_S = 30.0
+RETRIES_S = RETRIES_MAX * RETRY_MS / 1000
+FULL_S = 3 * RETRIES_S
+"""Long enough for a command that is sent some seconds into the fault to use up its retries."""
 
 
 @ftray.remote(num_cpus=1, max_restarts=1, max_task_retries=1)
@@ -40,7 +44,7 @@ def full_disk(cluster, seconds):
     disk.full = False
 
 
-@pytest.mark.parametrize("full_s", [7, 30])
+@pytest.mark.parametrize("full_s", [RETRIES_S + 2, FULL_S])
 @simulated()
 def test_a_class_that_was_first_used_meanwhile_works_afterwards(cluster, full_s):
     with full_disk(cluster, full_s):
@@ -52,7 +56,7 @@ def test_a_class_that_was_first_used_meanwhile_works_afterwards(cluster, full_s)
 def test_an_actor_that_has_crashed_meanwhile_is_restarted(cluster):
     actor = Worker.remote()
     before = where(actor)
-    with full_disk(cluster, 30):
+    with full_disk(cluster, FULL_S):
         cluster.process(*before).send_signal(signal.SIGKILL)
     assert where(actor) != before
 
@@ -61,7 +65,7 @@ def test_an_actor_that_has_crashed_meanwhile_is_restarted(cluster):
 def test_an_actor_whose_last_handle_was_dropped_meanwhile_ends(cluster):
     actors = [Worker.options(num_cpus=2).remote()]
     where(actors[0])
-    with full_disk(cluster, 30):
+    with full_disk(cluster, FULL_S):
         actors.clear()
         ftray.get(ftray.put(0))
     assert where(Worker.options(num_cpus=2).remote())
@@ -105,8 +109,8 @@ def test_the_removal_of_a_placement_group_waits_for_room(cluster):
     group = placement_group([{"CPU": 2}])
     ftray.get(group.ready(), timeout=LIMIT_S)
     remove = ftray.remote(num_cpus=0)(lambda: remove_placement_group(group))
-    with full_disk(cluster, 30):
+    with full_disk(cluster, 0):
         removed = remove.remote()
-        assert not ftray.wait([removed], timeout=LIMIT_S)[0]
+        assert not ftray.wait([removed], timeout=FULL_S)[0]
     ftray.get(removed, timeout=LIMIT_S)
     assert where(Worker.options(num_cpus=2).remote())

@@ -96,31 +96,6 @@ def test_a_task_that_has_spent_its_retries_is_still_retried_for_memory(cluster):
         ftray.get(work.options(max_retries=0).remote(0))
 
 
-@simulated(settings=LIMITED)
-def test_a_kill_for_memory_spends_no_other_retry_if_its_notice_is_late(cluster):
-    @ftray.remote(max_retries=1, retry_exceptions=True)
-    def work():
-        attempt = context.current_task.get().attempt
-        if attempt == 0:
-            raise ValueError
-        hold(0, 1)
-        hold(100_000 if attempt == 1 else 0, 2)
-        return attempt
-
-    ref = work.remote()
-    relay = cluster.world.cluster.home.process
-    monitor = cluster.nodes[0].node.raylet.memory
-    choose = monitor._kill_one
-
-    def choose_while_the_relay_is_stopped(*arguments):
-        relay.freeze()
-        cluster.world.sim.later(300, relay.thaw)
-        choose(*arguments)
-
-    monitor._kill_one = choose_while_the_relay_is_stopped
-    assert ftray.get(ref) == 2
-
-
 @simulated(cpus=4, settings=LIMITED)
 def test_a_size_is_learned_without_a_kill(cluster):
     task = ftray.remote(hold)

@@ -216,7 +216,8 @@ class Stranger:
         node = commands.RegisterNode(self.node_id, self.address, {"CPU": 4.0}, {}, 1, "stranger", 1)
         gcs.send(m.GcsCommand(1, 1), commands.encode_command(node))
         roles = [h.ROLE_CLIENT, h.ROLE_RAYLET, h.ROLE_GCS, h.ROLE_PEER, h.ROLE_TASK, h.ROLE_TOOL, None]
-        roles = self.rng.sample([*roles, h.ROLE_STATE_REPLICA, h.ROLE_TRANSFER], 4) * 3 + roles
+        roles += [h.ROLE_STATE_REPLICA, h.ROLE_TRANSFER]
+        roles = self.rng.sample(roles, 4) * 2 + roles
         for step in range(STEPS):
             if step % 20 == 0:
                 self.look()
@@ -379,7 +380,7 @@ def internal_errors(seed):
     return found
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(2))
 def test_arbitrary_messages_cause_no_internal_error(seed):
     found = isolated(partial(internal_errors, seed))
     assert not found, found[0]

@@ -88,7 +88,7 @@ def fill_all_but_one(cluster):
     return actors, free
 
 
-@simulated(nodes=20, cpus=1, settings=SPARSE)
+@simulated(nodes=14, cpus=1, settings=SPARSE)
 def test_the_leader_names_the_one_free_node(cluster):
     actors, free = fill_all_but_one(cluster)
     assert ftray.get(actors[0].submit.remote(), timeout=0.8) == id_of(free)

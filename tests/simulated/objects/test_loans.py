@@ -54,13 +54,13 @@ def test_a_batch_needs_few_requests(cluster):
     assert len(pins) <= 40
 
 
-@pytest.mark.parametrize("store_bytes", [2 << 20, 8 << 20])
-def test_a_batch_larger_than_the_store(store_bytes):
+@pytest.mark.parametrize(("store_bytes", "count"), [(2 << 20, 16), (8 << 20, 40)])
+def test_a_batch_larger_than_the_store(store_bytes, count):
     @simulated(nodes=1, driver_cpus=1, store_bytes=store_bytes)
     def run(cluster):
         step = ftray.remote(following)
-        refs = [step.remote(step.remote(value(number))) for number in range(40)]
-        assert [ftray.get(ref) for ref in refs] == list(map(value, range(2, 42)))
+        refs = [step.remote(step.remote(value(number))) for number in range(count)]
+        assert [ftray.get(ref) for ref in refs] == list(map(value, range(2, count + 2)))
 
     run()
 

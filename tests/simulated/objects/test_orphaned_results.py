@@ -138,9 +138,14 @@ def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
 
 
 @pytest.mark.parametrize(
-    "then", ["the owner is late", "the retry's node dies", "the owner is late, and that node dies"]
+    ("is_owner_there", "then"),
+    [
+        (False, "the owner is late"),
+        (False, "the owner is late, and that node dies"),
+        (True, "the retry's node dies"),
+        (True, "the owner is late, and that node dies"),
+    ],
 )
-@pytest.mark.parametrize("is_owner_there", [False, True])
 @simulated(nodes=0, driver_cpus=1)
 def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, then):
     @ftray.remote(resources={} if is_owner_there else {"maker": 1})

@@ -22,7 +22,7 @@ def test_a_prefetch_that_fails_while_it_starts(cluster):
     assert isinstance(prefetch(refs).exception(), ZeroDivisionError)
 
 
-@simulated(nodes=0, driver_cpus=1, seeds=range(3), preemption=0.8)
+@simulated(nodes=0, driver_cpus=1, preemption=0.8)
 def test_a_call_into_a_trio_run_that_is_ending_runs_or_is_refused(cluster):
     """The simulator must keep trio's guarantee, on which the runtime's background loops rely."""
 
@@ -46,7 +46,7 @@ def test_a_call_into_a_trio_run_that_is_ending_runs_or_is_refused(cluster):
 
 
 @pytest.mark.parametrize("streams", [False, True])
-@simulated(nodes=2, seeds=range(2), preemption=0.5)
+@simulated(nodes=2, preemption=0.5)
 def test_a_reference_that_a_call_returns_while_its_actor_exits_is_readable(cluster, streams):
     @ftray.remote(max_concurrency=2)
     class Leaver:

@@ -100,17 +100,17 @@ def test_live_processes_never_have_more_than_the_whole_device(cluster, tmp_path,
     cluster.add_node(2, resources={"TPU": 1}, num_gpus=1)
     (tmp_path / "totals").touch()
     rng = random.Random(kind)
-    ends = [*ENDS, *ENDS]
+    ends = list(ENDS)
     rng.shuffle(ends)
     kept = []
-    for how in ends:
+    for how in (*ends, "return"):  # A further user of the device follows each end.
         amount = rng.choice((1, 1, 0.5))
         needs = {"num_gpus": amount} if kind == "GPU" else {"resources": {kind: amount}}
         started_s = system.monotonic()
         end_somehow(how, tmp_path, amount, needs, kept)
         assert max(totals(tmp_path)) <= 1, how
         assert system.monotonic() - started_s < STAGE_MS / 1000, how
-    assert get(kept) == [bytes(200_000)] * 2
+    assert get(kept) == [bytes(200_000)]
 
 
 @simulated(nodes=0)

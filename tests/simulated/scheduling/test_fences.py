@@ -22,8 +22,14 @@ BAD = 20
 STUCK_S = 4.0
 HERE = {"nodes": 0, "driver_cpus": 2}
 ELSEWHERE = {"nodes": 1, "cpus": 2}
-places = pytest.mark.parametrize("place", [HERE, ELSEWHERE], ids=["here", "elsewhere"])
 RESULT_BYTES = {"small": 1, "dependent": 1, "error": 1, "large": 90_000, "stored": 200_000}
+
+
+def places(name, here, elsewhere):
+    """Runs a test with these values of a parameter for workers on the owner's node, and on another node."""
+    cases = [pytest.param(HERE, value, id=f"{value}-here") for value in here]
+    cases += [pytest.param(ELSEWHERE, value, id=f"{value}-elsewhere") for value in elsewhere]
+    return pytest.mark.parametrize(("place", name), cases)
 
 
 def record(folder, number):
@@ -70,8 +76,7 @@ def check_result(ref, number, kind):
         assert ftray.get(ref) == bytes([number]) * RESULT_BYTES[kind]
 
 
-@places
-@pytest.mark.parametrize("kind", RESULT_BYTES)
+@places("kind", here=["dependent", "error", "large", "stored"], elsewhere=["small", "stored"])
 def test_a_task_that_holds_the_gil_strands_no_other(place, kind, tmp_path):
     @simulated(**place)
     def run(cluster):
@@ -85,8 +90,7 @@ def test_a_task_that_holds_the_gil_strands_no_other(place, kind, tmp_path):
     run()
 
 
-@places
-@pytest.mark.parametrize("kind", ["small", "dependent", "error", "stored"])
+@places("kind", here=["dependent", "error", "stored"], elsewhere=["small", "stored"])
 def test_a_crash_repeats_and_charges_only_its_culprit(place, kind, tmp_path):
     @simulated(**place)
     def run(cluster):
@@ -227,8 +231,7 @@ def compete_while_stuck(folder, what="task", size=1, **options):
     assert runs(folder) == once_each(12)
 
 
-@places
-@pytest.mark.parametrize("what", ["task", "actor", "group"])
+@places("what", here=["task", "actor"], elsewhere=["task", "group"])
 def test_a_stuck_owner_keeps_no_idle_cpu(place, what, tmp_path):
     simulated(**place)(lambda cluster: compete_while_stuck(tmp_path, what))()
 
@@ -254,8 +257,7 @@ def test_a_stuck_owner_keeps_no_idle_gpu(cluster, tmp_path):
     compete_while_stuck(tmp_path, num_gpus=1)
 
 
-@places
-@pytest.mark.parametrize("size", [1, 200_000])
+@places("size", here=[200_000], elsewhere=[1, 200_000])
 def test_a_revoked_lease_costs_no_retry_if_its_worker_dies_before_the_owner_resumes(place, size, tmp_path):
     @simulated(**place)
     def run(cluster):

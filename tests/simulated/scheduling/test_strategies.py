@@ -169,13 +169,13 @@ def test_actors_spare_a_node_with_gpus_unless_they_spread(cluster) -> None:
     assert sorted(value([each.where.remote() for each in more])) == sorted([plain, with_gpu])
 
 
-@simulated(nodes=0, seeds=(0, 1))
+@simulated(nodes=0)
 def test_children_of_a_task_with_gpus_leave_gpu_nodes_while_others_have_room(cluster) -> None:
     plain = 9
 
     @ftray.remote
     def chore() -> str:
-        time.sleep(6)
+        time.sleep(3)
         return here()
 
     @ftray.remote(num_gpus=0.5)

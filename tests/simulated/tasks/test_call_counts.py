@@ -16,6 +16,7 @@ import ftray
 
 SOURCE = Path(ftray.__file__).parent
 COUNT = 400
+WARM_UP_COUNT = 100
 
 
 @ftray.remote
@@ -29,13 +30,13 @@ class Actor:
         return None
 
 
-def one_by_one(call):
-    for _ in range(COUNT):
+def one_by_one(call, count):
+    for _ in range(count):
         ftray.get(call())
 
 
-def in_flight(call):
-    ftray.get([call() for _ in range(COUNT)])
+def in_flight(call, count):
+    ftray.get([call() for _ in range(count)])
 
 
 def calls_for_each(run, call):
@@ -47,10 +48,10 @@ def calls_for_each(run, call):
         if event == "call":
             counted.append(frame.f_code.co_filename)
 
-    run(call)
+    run(call, WARM_UP_COUNT)
     sys.setprofile(profile)
     try:
-        run(call)
+        run(call, COUNT)
     finally:
         sys.setprofile(None)
     return sum(name.startswith(runtime) and not name.startswith(simulator) for name in counted) / COUNT

@@ -13,6 +13,8 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, WorkerCrashe
 from ftray.wire.domains import MARKET_LABEL, SPOT
 
 FATAL = "appears to kill the node that runs it"
+THREE_LOSSES = {"fatal_node_losses": 3}
+"""Settings for tests that do not depend on the default of five. Each node that starts costs CPU time."""
 
 
 def kill_own_node(folder):
@@ -59,7 +61,7 @@ def test_two_fatal_tasks_do_not_excuse_each_other(cluster, tmp_path):
             ftray.get(ref)
 
 
-@simulated(cpus=4, seeds=(0, 1))
+@simulated(cpus=4)
 def test_the_tasks_that_were_beside_it_on_each_node_succeed(cluster, tmp_path):
     innocent = ftray.remote(lambda: time.sleep(3))
     here = {"ftray.io/node-id": ftray.get_runtime_context().get_node_id()}
@@ -73,27 +75,27 @@ def test_the_tasks_that_were_beside_it_on_each_node_succeed(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("reason", ["spot", "progress", "max_retries"])
-@simulated(nodes=0)
+@simulated(nodes=0, settings=THREE_LOSSES)
 def test_a_task_survives_many_losses(cluster, tmp_path, reason):
     cluster.labels = {MARKET_LABEL: SPOT} if reason == "spot" else {}
     cluster.add_node(1)
 
-    @ftray.remote(max_retries=7 if reason == "max_retries" else None)
+    @ftray.remote(max_retries=5 if reason == "max_retries" else None)
     def train():
         if reason == "progress":
             ftray.save_progress(ftray.load_progress(0) + 1)
-        if len(list(tmp_path.iterdir())) < 7:
+        if len(list(tmp_path.iterdir())) < 5:
             kill_own_node(tmp_path)
 
     ref = train.remote()
-    assert serve(cluster, tmp_path, [ref], 1) == 7
+    assert serve(cluster, tmp_path, [ref], 1) == 5
     assert ftray.get(ref) is None
 
 
-@simulated(cpus=1)
+@simulated(cpus=1, settings=THREE_LOSSES)
 def test_saving_the_same_progress_again_is_no_excuse(cluster, tmp_path):
     ref = ftray.remote(lambda: (ftray.save_progress(3), kill_own_node(tmp_path))).remote()
-    assert serve(cluster, tmp_path, [ref], 1) == 6
+    assert serve(cluster, tmp_path, [ref], 1) == 4
     with pytest.raises(WorkerCrashedError, match=FATAL):
         ftray.get(ref)
 
@@ -110,14 +112,14 @@ def test_a_parent_does_not_repeat_its_fatal_child(cluster, tmp_path, cpus):
         ftray.get(ref)
 
 
-@simulated(cpus=1)
+@simulated(cpus=1, settings=THREE_LOSSES)
 def test_a_fatal_reconstruction_fails(cluster, tmp_path):
     ref = ftray.remote(lambda: kill_own_node(tmp_path) if (tmp_path / "again").exists() else bytes(1 << 20)).remote()
     ftray.wait([ref], fetch_local=False)
     (tmp_path / "again").touch()
     cluster.kill_node(cluster.nodes[0])
     cluster.add_node(1)
-    assert serve(cluster, tmp_path, [ftray.remote(len).remote(ref)], 1) == 5
+    assert serve(cluster, tmp_path, [ftray.remote(len).remote(ref)], 1) == 3
     for _ in range(2):
         with pytest.raises(WorkerCrashedError, match=FATAL):
             ftray.get(ref, timeout=1)
@@ -134,12 +136,12 @@ class Model:
             kill_own_node(folder)
 
 
-@simulated(cpus=2)
+@simulated(cpus=2, settings=THREE_LOSSES)
 def test_a_fatal_constructor_fails_alone(cluster, tmp_path):
     innocent = Model.remote(seconds=10)
     fatal = Model.remote(tmp_path)
     refs = [innocent.run.remote(), fatal.run.remote()]
-    assert serve(cluster, tmp_path, refs, 2) == 5
+    assert serve(cluster, tmp_path, refs, 2) == 3
     assert ftray.get(refs[0]) is None
     with pytest.raises(ActorDiedError, match=f"constructor of Model {FATAL}"):
         ftray.get(refs[1])

@@ -94,7 +94,7 @@ def test_an_exiting_actor_waits_for_a_caller_that_does_not_read(cluster):
     assert ftray.get(replies, timeout=TIMEOUT_S) == [bytes(REPLY_BYTES)] * len(replies)
 
 
-@simulated(nodes=0)
+@simulated(nodes=0, settings={"heartbeat_timeout_protected_ms": 12_000})
 def test_an_exiting_actor_stops_waiting_for_a_caller_whose_node_is_dead(cluster):
     node = cluster.add_node(0, resources={"far": 1})
     actor = Leaver.remote()

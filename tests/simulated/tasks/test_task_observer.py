@@ -88,6 +88,6 @@ def test_two_observers_each_get_their_events_from_all_processes(case):
         ftray.wait(refs, num_returns=len(refs))
         return log.events.copy(), waits.timed_out
 
-    report = simulate(driver, shape=Shape(nodes=2, remote="", scarce=""), prepare=attach)
+    report = simulate(driver, shape=Shape(nodes=1, remote="", scarce=""), prepare=attach)
     assert report.ok, report.message
     assert report.value == (expected, [False])

@@ -12,6 +12,7 @@ from support.simulation import id_of, simulated
 import ftray
 from ftray import system
 from ftray.exceptions import TaskTimeoutError
+from ftray.tasks.deadlines import PICKUP_MS
 from ftray.util.state import list_tasks
 
 THERE = {"resources": {"place": 1}, "num_cpus": 0}
@@ -65,7 +66,7 @@ class SlowToLoad:
 
 
 def load_slowly():
-    time.sleep(30)
+    time.sleep(PICKUP_MS / 1000 + 5)  # longer than the timeout and the time for the pickup together
     return 0
 
 
@@ -83,7 +84,7 @@ def test_a_generator_is_not_charged_for_its_reader(cluster):
             yield number, attempt()
 
     def read_slowly(stream):
-        return [(ftray.get(ref), time.sleep(5))[0] for ref in stream]
+        return [(ftray.get(ref), time.sleep(3))[0] for ref in stream]
 
     assert read_slowly(items.remote([[0.4] * 4])) == [(number, 0) for number in range(4)]
     assert read_slowly(items.remote([[0.8] * 4, [0] * 4])) == [(0, 0), (1, 0), (2, 1), (3, 1)]
