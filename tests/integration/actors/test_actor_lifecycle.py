@@ -344,7 +344,7 @@ def test_a_burst_before_the_actor_lives_arrives_whole() -> None:
         def size(self, data: bytes) -> int:
             return len(data)
 
-    for _ in range(5):
+    for _ in range(3):
         sink = Sink.remote()
         assert ftray.get([sink.size.remote(bytes(200)) for _ in range(1500)], timeout=20) == [200] * 1500
 

@@ -134,15 +134,16 @@ def test_an_actor_exits_from_any_group_whatever_the_others_do(loop: str, group: 
     wait_for_none(lambda: is_running(pid), what="the actor's process")
 
 
-@LOOPS
-def test_an_actor_exits_though_its_main_thread_computes(loop: str, tmp_path: Path) -> None:
-    actor = groups(loop)
-    pid = ftray.get(actor.pid.remote(), timeout=20)
-    computing = actor.compute.remote(tmp_path / "never")
-    leaving = actor.leave.options(concurrency_group="a").remote()
-    with pytest.raises(exceptions.ActorDiedError, match="exit_actor"):
-        ftray.get([leaving, computing], timeout=20)
-    wait_for_none(lambda: is_running(pid), what="the actor's process")
+def test_an_actor_exits_though_its_main_thread_computes(tmp_path: Path) -> None:
+    """Both kinds of loop run at once, because each actor waits for its main thread before it exits."""
+    actors = [groups("asyncio"), groups("trio")]
+    pids = ftray.get([actor.pid.remote() for actor in actors], timeout=20)
+    computing = [actor.compute.remote(tmp_path / "never") for actor in actors]
+    leaving = [actor.leave.options(concurrency_group="a").remote() for actor in actors]
+    for refs in zip(leaving, computing, strict=True):
+        with pytest.raises(exceptions.ActorDiedError, match="exit_actor"):
+            ftray.get(list(refs), timeout=20)
+    wait_for_none(lambda: list(filter(is_running, pids)), what="the actors' processes")
 
 
 @LOOPS

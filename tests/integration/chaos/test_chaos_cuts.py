@@ -20,21 +20,21 @@ LIMIT_S = 20.0
 
 
 @pytest.mark.parametrize("real", [False, True], ids=["processes", "machines"])
-@pytest.mark.parametrize("arriving", [False, True], ids=["mute", "deaf"])
-def test_a_head_that_is_cut_off_in_one_direction_answers_nobody_until_that_is_over(real: bool, arriving: bool) -> None:
+def test_a_head_that_is_cut_off_in_one_direction_answers_nobody_until_that_is_over(real: bool) -> None:
     if real and (why_not := machines.why_not()):
         pytest.skip(why_not)
     with LayeredCluster(heads=1, machines=machines.Machines() if real else None) as cluster:
-        with connect(cluster.endpoints, cluster.token, LIMIT_S) as client:
-            assert client.command(KvPut("test", b"first", b"1")).ok
-            cluster.board.hold("cut", [Condition("cut", "head 0", arriving=arriving, leaving=not arriving)])
-            client.timeout_s = 0.3
-            with pytest.raises(GcsUnavailableError):
-                client.command(KvPut("test", b"second", b"2"))
-            cluster.board.clear()
-            client.timeout_s = LIMIT_S
-            assert client.command(KvPut("test", b"third", b"3")).ok
-            assert client.kv_get("test", b"second") == b"2"  # it was under way all the time
+        for kind, arriving in (("mute", False), ("deaf", True)):
+            with connect(cluster.endpoints, cluster.token, LIMIT_S) as client:
+                assert client.command(KvPut(kind, b"first", b"1")).ok
+                cluster.board.hold("cut", [Condition("cut", "head 0", arriving=arriving, leaving=not arriving)])
+                client.timeout_s = 0.3
+                with pytest.raises(GcsUnavailableError):
+                    client.command(KvPut(kind, b"second", b"2"))
+                cluster.board.clear()
+                client.timeout_s = LIMIT_S
+                assert client.command(KvPut(kind, b"third", b"3")).ok
+                assert client.kv_get(kind, b"second") == b"2", kind  # it was under way all the time
 
 
 def test_icmp_errors_and_packet_loss_are_real_between_machines(tmp_path: Path) -> None:

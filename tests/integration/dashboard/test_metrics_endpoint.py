@@ -17,10 +17,15 @@ from ftray.cluster_utils import Cluster
 from ftray.util.metrics import Counter, Gauge, Histogram
 
 
+def get_metrics(url, headers=None):
+    """The URL is plain HTTP. With `verify`, httpx would load all root certificates for each request."""
+    return httpx.get(f"{url}/metrics", headers=headers, timeout=30, trust_env=False, verify=False)
+
+
 class Page:
     def __init__(self, cluster, url=None):
         headers = {"Authorization": f"Bearer {cluster.token}"}
-        reply = httpx.get(f"{url or cluster.dashboard_urls[0]}/metrics", headers=headers, timeout=30, trust_env=False)
+        reply = get_metrics(url or cluster.dashboard_urls[0], headers)
         assert reply.status_code == 200, reply.text
         self.samples = [each for family in text_string_to_metric_families(reply.text) for each in family.samples]
 
@@ -50,7 +55,7 @@ def test_the_page_has_the_runtime_s_and_the_application_s_metrics():
             pass
 
     with Cluster(heads=1, nodes=0, head_num_cpus=2, fsync=False, include_dashboard=True) as cluster:
-        assert httpx.get(f"{cluster.dashboard_urls[0]}/metrics", timeout=30, trust_env=False).status_code == 401
+        assert get_metrics(cluster.dashboard_urls[0]).status_code == 401
         cluster.connect()
         holder = Holder.remote()
         stored = ftray.put(bytes(1 << 20))

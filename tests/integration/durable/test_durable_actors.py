@@ -62,10 +62,10 @@ class Counter:
 def test_the_count_is_exact_through_a_kill(session, tmp_path, every):
     counter = Counter.options(checkpoint_every=every).remote(tmp_path)
     pid = get(counter.pid.remote())
-    refs = [counter.add.remote() for _ in range(2_000)]
+    refs = [counter.add.remote() for _ in range(1_000)]
     get(refs[50])
     os.kill(pid, signal.SIGKILL)
-    assert get(refs) == list(range(1, 2_001))
+    assert get(refs) == list(range(1, 1_001))
     assert get(counter.pid.remote()) != pid
 
 

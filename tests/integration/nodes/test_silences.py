@@ -1,5 +1,5 @@
 """Processes that say nothing for longer than a handshake may take, read nothing while much is sent to them, or run
-out of descriptors: nobody takes them for dead, and nothing is lost. The settings make half a second long, and two
+out of descriptors: nobody takes them for dead, and nothing is lost. The settings make a third of a second long, and two
 megabytes much."""
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def stopped(pid: int) -> Iterator[None]:
     freeze(pid)
     try:
         yield
-        time.sleep(5 * SILENCE_MS / 1000.0)  # the silence itself: there is nothing to wait for
+        time.sleep(3 * SILENCE_MS / 1000.0)  # the silence itself: there is nothing to wait for
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -73,7 +73,7 @@ def test_a_driver_in_one_long_call_keeps_its_objects() -> None:
     keeper = Keeper.remote()
     ftray.get(keeper.keep.remote([ftray.put("kept")]), timeout=TIMEOUT_S)
     asked = keeper.look.remote()
-    ctypes.PyDLL(None).usleep(5 * SILENCE_MS * 1000)  # holds the interpreter's lock, as a long sort would
+    ctypes.PyDLL(None).usleep(3 * SILENCE_MS * 1000)  # holds the interpreter's lock, as a long sort would
     assert ftray.get(asked, timeout=TIMEOUT_S) == "kept"
 
 

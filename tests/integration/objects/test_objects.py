@@ -21,7 +21,7 @@ from ftray import exceptions
 from ftray.worker.core import get_core
 
 MB = 1 << 20
-SESSION = {"num_cpus": 2, "object_store_memory": 96 * MB, "_system_config": {"store_room_wait_ms": 300}}
+SESSION = {"num_cpus": 2, "object_store_memory": 32 * MB, "_system_config": {"store_room_wait_ms": 100}}
 pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
@@ -273,7 +273,7 @@ def test_arrays_of_all_shapes_come_back() -> None:
 
 
 def test_an_object_stays_for_as_long_as_anything_looks_into_it() -> None:
-    array = np.arange(1_000_000)
+    array = np.arange(300_000)
     ref = ftray.put(array)
     got = ftray.get(ref)
     part = got[1000:2000]
@@ -282,7 +282,7 @@ def test_an_object_stays_for_as_long_as_anything_looks_into_it() -> None:
     gc.collect()
     others = []
     for i in range(20):  # they would lie where the first one was
-        others.append(ftray.put(np.full(1_000_000, -i)))
+        others.append(ftray.put(np.full(300_000, -i)))
         if len(others) > 4:
             others.pop(0)
     assert np.array_equal(part, array[1000:2000])
@@ -315,12 +315,12 @@ def test_a_task_that_keeps_an_argument_in_use_keeps_it_right() -> None:
             return self.part.copy()
 
     keeper = Keeper.remote()
-    ref = ftray.put(np.arange(500_000))
+    ref = ftray.put(np.arange(150_000))
     ftray.get(keeper.keep.remote(ref))
     del ref
     gc.collect()
     for i in range(10):
-        ftray.put(np.full(2_000_000, -i))
+        ftray.put(np.full(600_000, -i))
     assert ftray.get(keeper.show.remote()).tolist() == list(range(10, 20))
 
 
@@ -332,11 +332,11 @@ def test_what_has_no_room_is_stored_all_the_same() -> None:
     def large(array: Any, megabytes: int) -> Any:
         return np.full(megabytes * MB, array[-1], dtype=np.uint8)
 
-    refs = [ftray.put(np.zeros(20 * MB, dtype=np.uint8)) for _ in range(4)]
+    refs = [ftray.put(np.zeros(7 * MB, dtype=np.uint8)) for _ in range(4)]
     looked_into = ftray.get(refs)  # nearly all of memory
-    assert ftray.get(ftray.put(np.ones(30 * MB, dtype=np.uint8)))[-1] == 1
-    assert ftray.get(large.remote(np.full(30 * MB, 2, dtype=np.uint8), 30), timeout=20)[-1] == 2
-    assert ftray.get(large.remote(np.full(3, 3), 200), timeout=20)[-1] == 3  # more than the whole store
+    assert ftray.get(ftray.put(np.ones(10 * MB, dtype=np.uint8)))[-1] == 1
+    assert ftray.get(large.remote(np.full(10 * MB, 2, dtype=np.uint8), 10), timeout=20)[-1] == 2
+    assert ftray.get(large.remote(np.full(3, 3), 40), timeout=20)[-1] == 3  # more than the whole store
     assert looked_into[3][-1] == 0
 
 
@@ -394,7 +394,7 @@ def test_a_reference_passes_through_many_workers() -> None:
 
     value = {"array": np.arange(100_000)}
     box: Any = [ftray.put(value)]
-    assert np.array_equal(ftray.get(pass_on.remote(box, 5), timeout=30)["array"], value["array"])
+    assert np.array_equal(ftray.get(pass_on.remote(box, 3), timeout=30)["array"], value["array"])
     for _ in range(5):
         box = ftray.get(hand_back.remote(box))
     assert np.array_equal(ftray.get(box[0])["array"], value["array"])

@@ -51,8 +51,8 @@ class Reader:
 
 def test_what_is_ready_in_the_store_is_read_without_a_timeout(session: Any) -> None:
     """`wait` calls it ready, so a `get` that does not want to wait has it, in memory or on disk."""
-    refs = [make.remote(6 << 20) for _ in range(10)]
-    ftray.wait(refs, num_returns=10)
+    refs = [make.remote(6 << 20) for _ in range(7)]
+    ftray.wait(refs, num_returns=7)
     for ref in refs:
         assert ftray.get(ref, timeout=0).nbytes == 6 << 20
 

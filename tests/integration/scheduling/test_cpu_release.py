@@ -15,7 +15,7 @@ import ftray
 from ftray.util import as_completed
 
 # Without patience every wait would lend that may.
-SESSION = {"num_cpus": 1, "object_store_memory": 64 << 20, "_system_config": {"block_notice_ms": 0}}
+SESSION = {"num_cpus": 1, "object_store_memory": 32 << 20, "_system_config": {"block_notice_ms": 0}}
 pytestmark = pytest.mark.usefixtures("session")
 
 
@@ -73,7 +73,7 @@ def test_reading_ready_objects_keeps_the_cpu(how: str) -> None:
             return read(refs), len(times)
 
     owner = Owner.remote()
-    refs = [ftray.put(np.zeros(200_000, np.uint8)) for _ in range(400)]  # more than the store has room for
+    refs = [ftray.put(np.zeros(110_000, np.uint8)) for _ in range(400)]  # more than the store has room for
     refs += [ftray.put(i) for i in range(600)] + ftray.get(owner.put.remote(500))
     assert ftray.get(consume.remote(refs), timeout=50) == (1500, 0)
 

@@ -12,11 +12,9 @@ from support.processes import Driver, wait_for_none, wait_until
 import ftray
 from ftray.cluster_utils import free_ports
 
-pytestmark = pytest.mark.cold_starts
-
 WAITS = """
 from ftray.cluster_utils import Cluster, NodeProcess
-cluster = Cluster(heads=1)
+cluster = Cluster(initialize_head=False)
 print("folder", cluster.session_root)
 spec = {**cluster._common, "head": False, "address": sys.argv[1], "num_cpus": 1, "join_timeout_ms": 1e6}
 waiting = [NodeProcess({**spec, "lifeline": lifeline}) for lifeline in (True, False)]
@@ -25,18 +23,20 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.cold_starts
 def test_nodes_that_were_starting_end_with_their_program() -> None:
     """They wait for a head that is not there, and would do so for long."""
     (port,) = free_ports(1)
     with Driver(WAITS.replace("sys.argv[1]", repr(f"127.0.0.1:{port}"))) as driver:
         folder = Path(driver.wait_for("folder "))
         driver.wait_for("started")
-        wait_until(lambda: len(list(folder.glob("session_*/sockets/raylet.sock"))) == 3, 30.0, "sockets of all three")
+        wait_until(lambda: len(list(folder.glob("session_*/sockets/raylet.sock"))) == 2, 30.0, "sockets of both")
         driver.signal(signal.SIGKILL)
         driver.finish()
         wait_for_none(driver.left, 20.0, "processes")
 
 
+@pytest.mark.cold_starts
 def test_a_command_that_is_killed_leaves_no_node(tmp_path_factory: pytest.TempPathFactory) -> None:
     root = tmp_path_factory.mktemp("r")
     heads = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
 from support.processes import run_driver
-
-pytestmark = pytest.mark.cold_starts
 
 PROGRAM = """
 import signal, sys, threading, time, ftray

@@ -1,4 +1,7 @@
-"""The modules that each process of a session imports until the first result. They are most of its start time."""
+"""The modules that each process of a session imports until the first result. They are most of its start time.
+
+A process with the recorder on its path is always executed, never forked, so these tests need no `cold_starts`.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+import ftray
+from ftray.cluster_utils import Cluster
 from ftray.raylet.workers.fork_server import LATER
-
-pytestmark = pytest.mark.cold_starts
 
 BUILT = ("_sysconfig", "_missing_stdlib_info")
 """Modules that a build of Python generates."""
@@ -40,7 +43,7 @@ class Recorder:
 sys.meta_path.insert(0, Recorder)
 """
 PROGRAM = """
-import json, os, sys
+import json, os, signal, sys, time
 import ftray
 
 session = ftray.init(num_cpus=1)
@@ -54,11 +57,7 @@ pids = {"driver": os.getpid(), "node": session["pid"], "fork server": fork_serve
 with open(os.environ["IMPORTS"]) as file:
     lines = [line.split() for line in file]
 imports = {name: [module for pid, module in lines if int(pid) == pids[name]] for name in pids}
-print(json.dumps({"imports": imports, "prepared": prepared}))
-"""
-RESTARTS = """
-import json, os, signal, time
-import ftray
+
 from ftray.raylet.workers.fork_server import LATER
 
 def imports_of(pid):
@@ -71,7 +70,6 @@ class Actor:
         ftray.get(ftray.put(ftray.get_runtime_context().get_node_id()))
         return os.getpid(), os.getppid()
 
-ftray.init(num_cpus=1)
 actor = Actor.remote()
 worker, fork_server = ftray.get(actor.pids.remote(), timeout=30)
 deadline = time.monotonic() + 20
@@ -82,25 +80,7 @@ earlier = os.listdir("/proc")
 while str(worker) in earlier:  # Idle workers may have been forked before those imports.
     os.kill(worker, signal.SIGKILL)
     worker, _ = ftray.get(actor.pids.remote(), timeout=30)
-print(json.dumps(imports_of(worker)))
-"""
-JOINED = """
-import json, os
-import ftray
-from ftray.cluster_utils import Cluster
-
-@ftray.remote(durable=True, num_cpus=1)
-class Actor:
-    def pid(self):
-        ftray.get(ftray.put(ftray.get_runtime_context().get_node_id()))
-        return os.getpid()
-
-with Cluster(heads=1, nodes=1, num_cpus=1) as cluster:
-    cluster.connect()
-    actor = Actor.remote()
-    worker = ftray.get(actor.pid.remote(), timeout=30)
-    with open(os.environ["IMPORTS"]) as file:
-        print(json.dumps([line.split()[1] for line in file if line.startswith(f"{worker} ")]))
+print(json.dumps({"imports": imports, "prepared": prepared, "restarted actor": imports_of(worker)}))
 """
 CHAOS = """
 import json, os, pathlib, subprocess, sys
@@ -120,10 +100,15 @@ print(json.dumps([module for pid, module in lines if pid not in executed]))
 """
 
 
-def run_recorded(program: str, folder: Path):
+def recording_environ(folder: Path) -> dict[str, str]:
+    """The variables with which new processes record their imports in a folder."""
     Path(folder, "sitecustomize.py").write_text(RECORDER)
     path = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
-    environ = {**os.environ, "PYTHONPATH": path, "IMPORTS": str(folder / "imports")}
+    return {"PYTHONPATH": path, "IMPORTS": str(folder / "imports")}
+
+
+def run_recorded(program: str, folder: Path):
+    environ = {**os.environ, **recording_environ(folder)}
     done = subprocess.run([sys.executable, "-P", "-c", program], env=environ, stdout=subprocess.PIPE, check=True)
     return json.loads(done.stdout)
 
@@ -155,12 +140,28 @@ def test_a_worker_inherits_its_core_and_all_of_our_modules(start: dict) -> None:
     assert [name for name in start["imports"]["worker"] if name.partition(".")[0] == "ftray"] == []
 
 
-def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(tmp_path: Path) -> None:
-    assert [name for name in run_recorded(RESTARTS, tmp_path) if name.startswith("ftray")] == []
+def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(start: dict) -> None:
+    assert [name for name in start["restarted actor"] if name.startswith("ftray")] == []
 
 
 def test_the_first_worker_of_a_joining_node_inherits_the_code_of_durable_actors(tmp_path: Path) -> None:
-    assert [name for name in run_recorded(JOINED, tmp_path) if name.startswith("ftray")] == []
+    @ftray.remote(durable=True, num_cpus=1)
+    class Actor:
+        def pid(self):
+            ftray.get(ftray.put(ftray.get_runtime_context().get_node_id()))
+            return os.getpid()
+
+    with Cluster(heads=1) as cluster:
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in recording_environ(tmp_path).items():
+                patch.setenv(name, value)
+            node = cluster.add_node(num_cpus=1)
+        cluster.connect()
+        actor = Actor.remote()
+        worker = ftray.get(actor.pid.remote(), timeout=30)
+        lines = (tmp_path / "imports").read_text().splitlines()
+    assert f"{node.pid} ftray" in lines, "the node records its imports"
+    assert [line for line in lines if line.startswith(f"{worker} ftray")] == []
 
 
 @pytest.mark.slow

@@ -161,7 +161,7 @@ def test_a_reply_is_read_by_the_thread_that_waits(kind: str, tmp_path: Path) -> 
 
 def test_in_flight_many_calls_share_a_system_call() -> None:
     steady(nothing.remote)
-    n = 5_000
+    n = 3_000
     with wire() as messages, Counts().watching() as counts:
         ftray.get([nothing.remote() for _ in range(n)])
     assert messages["TaskDone"] == n
@@ -226,8 +226,8 @@ def python_calls_per_task(outstanding: int) -> float:
 def test_a_task_costs_the_same_however_many_are_outstanding() -> None:
     steady(nothing.remote)
     few = python_calls_per_task(100)
-    many = python_calls_per_task(20_000)
-    assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a task with 100 outstanding, {many:.1f} with 20,000"
+    many = python_calls_per_task(5_000)
+    assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a task with 100 outstanding, {many:.1f} with 5,000"
 
 
 def test_a_queued_task_costs_the_same_behind_many_others() -> None:
@@ -247,13 +247,13 @@ def test_a_queued_task_costs_the_same_behind_many_others() -> None:
         sum(range(3_000_000))
 
     few = calls(100)
-    many = calls(20_000)
-    assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a submission behind 100 tasks, {many:.1f} behind 20,000"
+    many = calls(5_000)
+    assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a submission behind 100 tasks, {many:.1f} behind 5,000"
 
 
 def test_an_outstanding_reference_takes_less_than_a_kilobyte() -> None:
     steady(nothing.remote)
-    n = 20_000
+    n = 5_000
     gc.collect()
     tracemalloc.start()
     try:

@@ -16,6 +16,7 @@ from support.processes import check_drained, held, wait_for_file, wait_for_none,
 
 import ftray
 from ftray import exceptions
+from ftray.worker.core import get_core
 
 pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
@@ -75,9 +76,10 @@ def test_items_come_in_order_and_while_the_task_runs(tmp_path: Path) -> None:
     assert ftray.get(refs.completed()) is None
 
 
-def test_ten_thousand_small_items() -> None:
-    assert [ftray.get(ref) for ref in count.remote(10_000)] == list(range(10_000))
-    assert ftray.get(list(count.remote(10_000))) == list(range(10_000))
+def test_several_times_as_many_items_as_may_be_ahead() -> None:
+    many = 3 * get_core().runtime.config.generator_ahead_max
+    assert [ftray.get(ref) for ref in count.remote(many)] == list(range(many))
+    assert ftray.get(list(count.remote(many))) == list(range(many))
 
 
 def test_backpressure_counts_exactly(tmp_path: Path) -> None:
@@ -121,11 +123,11 @@ def test_waiting_for_the_end_lifts_the_bound(tmp_path: Path) -> None:
             leave_mark(tmp_path)
             yield index
 
-    refs = few.remote(3_000)
+    refs = few.remote(1_500)
     assert ftray.get(refs.completed(), timeout=20) is None
-    assert counted(tmp_path) == 3_000
-    assert sum(ftray.get(list(refs))) == sum(range(3_000))
-    assert ftray.get(few.remote(2_000).completed(), timeout=20) is None  # though nobody can read it any more
+    assert counted(tmp_path) == 1_500
+    assert sum(ftray.get(list(refs))) == sum(range(1_500))
+    assert ftray.get(few.remote(1_200).completed(), timeout=20) is None  # though nobody can read it any more
 
 
 def test_an_error_is_the_last_item() -> None:

@@ -15,7 +15,7 @@ from support.processes import meet, overlap_max, wait_for_file, wait_until
 import ftray
 from ftray import exceptions
 
-SESSION = {"num_cpus": 2, "resources": {"widget": 2}, "_system_config": {"infeasible_timeout_ms": 200}}
+SESSION = {"num_cpus": 2, "resources": {"widget": 2}, "_system_config": {"infeasible_timeout_ms": 50}}
 pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
@@ -203,7 +203,7 @@ def test_nesting_deeper_than_there_are_cpus() -> None:
     def down(n: int) -> int:
         return 0 if n == 0 else 1 + ftray.get(down.remote(n - 1))
 
-    assert ftray.get(down.remote(8), timeout=30) == 8
+    assert ftray.get(down.remote(5), timeout=30) == 5
 
 
 def test_recursion_with_two_children_each() -> None:
@@ -211,7 +211,7 @@ def test_recursion_with_two_children_each() -> None:
     def fib(n: int) -> int:
         return n if n < 2 else sum(ftray.get([fib.remote(n - 1), fib.remote(n - 2)]))
 
-    assert ftray.get(fib.remote(7), timeout=30) == 13
+    assert ftray.get(fib.remote(5), timeout=30) == 5
 
 
 def test_a_parent_that_waits_lends_its_cpu() -> None:

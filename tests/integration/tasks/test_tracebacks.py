@@ -7,7 +7,12 @@ from typing import Any
 import pytest
 from support.processes import Driver, run_driver
 
-pytestmark = pytest.mark.cold_starts
+
+def test_a_variable_shows_the_frames_of_ftray_on_both_sides(session: Any) -> None:
+    code = f"ftray.init({session['address']!r}); ftray.get(ftray.remote(lambda: 1 / 0).remote())"
+    with Driver(code, {"FTRAY_FULL_TRACEBACKS": "1"}) as driver:
+        assert driver.finish() == 1 and "objects/access.py" in driver.err and "task_runner.py" in driver.err
+
 
 CELL = """
 def helper(x):
@@ -34,11 +39,12 @@ class Actor:
 """
 
 
-def test_of_notebooks_and_of_python_c() -> None:
+@pytest.mark.cold_starts
+def test_of_notebooks_and_of_python_c(session: Any) -> None:
     code = f"""
     import linecache
 
-    ftray.init(num_cpus=1)
+    ftray.init({session["address"]!r})
     cell, name = {CELL!r}, "/tmp/ipykernel_7/123.py"
     linecache.cache[name] = len(cell), None, cell.splitlines(keepends=True), name
     exec(compile(cell, name, "exec"))
@@ -91,7 +97,7 @@ class Actor:
     async def coroutine(self):
         await inner.remote()
 
-with ftray.init(num_cpus=2):
+with ftray.init(os.environ["ADDRESS"]):
     for ref in (next(items.remote()), Actor.remote().coroutine.remote(), Actor.remote(True).coroutine.remote()):
         try:
             ftray.get(ref)
@@ -102,17 +108,12 @@ with ftray.init(num_cpus=2):
 """
 
 
-def test_an_uncaught_error_starts_with_what_failed_and_has_only_the_programs_frames() -> None:
-    with Driver(PROGRAM) as driver:
+@pytest.mark.cold_starts
+def test_an_uncaught_error_starts_with_what_failed_and_has_only_the_programs_frames(session: Any) -> None:
+    with Driver(PROGRAM, {"ADDRESS": session["address"]}) as driver:
         assert driver.finish() == 1
         reports = [each.strip() for each in driver.err.split("=====")]
     failed = ["items", "helper (called by Actor.coroutine)", "Actor.__init__", "helper (called by outer)"]
     for report, what in zip(reports, failed, strict=True):
         assert report.startswith(f"{what} failed with ZeroDivisionError"), report
         assert report.count("in helper") == 1 and "/ftray/" not in report and "direct cause" not in report, report
-
-
-def test_a_variable_shows_the_frames_of_ftray_on_both_sides(session: Any) -> None:
-    code = f"ftray.init({session['address']!r}); ftray.get(ftray.remote(lambda: 1 / 0).remote())"
-    with Driver(code, {"FTRAY_FULL_TRACEBACKS": "1"}) as driver:
-        assert driver.finish() == 1 and "objects/access.py" in driver.err and "task_runner.py" in driver.err
