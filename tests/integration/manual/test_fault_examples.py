@@ -24,6 +24,10 @@ SHORTER = {"sim": ("--seeds", "0..9"), "chaos": ("--duration", "8")}
 """For the fixes. A search ends at the first failure, so only these would take their whole time."""
 LONGER = {("chaos", "licence"): ("--duration", "90")}
 """Most kills hit a task that only waits for the lock, so the default of about eight faults can miss its holder."""
+ONE_AT_A_TIME = {"sim": ("--jobs", "1"), "chaos": ()}
+"""For the bugs. Further jobs would run seeds beyond the first failure, whose results are discarded."""
+LATER_SEEDS = {("sim", "votes"): ("--seeds", "5..39")}
+"""No earlier seed kills `count` between its call and its reply."""
 BUGS_IN_CI = {"sim": CULPRITS, "chaos": ["export"]}
 FIXES_IN_CI = {"sim": ["sales", "billing"], "chaos": []}
 """The others are `long`: the tools share their verdicts, which test_chaos_programs.py checks on real processes."""
@@ -59,7 +63,8 @@ def verdict(tool: str, name: str, folder, *options: str) -> Run:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("tool", "name"), cases(BUGS_IN_CI))
 def test_the_bug_is_found(tool, name, tmp_path) -> None:
-    run = verdict(tool, name, tmp_path, *LONGER.get((tool, name), ()))
+    options = (*ONE_AT_A_TIME[tool], *LONGER.get((tool, name), ()), *LATER_SEEDS.get((tool, name), ()))
+    run = verdict(tool, name, tmp_path, *options)
     assert run.exit_code == 1 and run.diagnosis.check == "results"
     assert CULPRITS[name] in run.diagnosis.culprit
 

@@ -166,8 +166,9 @@ def test_a_torn_file_is_found_between_its_writes() -> None:
                     file.write("all of it")
         ftray.get(save.remote())
     """)
-    result = ftray.sim.run(path, seeds=12, compare="out", check=False)
-    assert "after it had opened out/result and before it wrote to it" in result.story[0]
+    with pytest.raises(ftray.sim.SimulationFailure) as raised:
+        ftray.sim.run(path, seeds=12, compare="out")
+    assert "after it had opened out/result and before it wrote to it" in raised.value.result.story[0]
 
 
 @slow
@@ -461,7 +462,8 @@ def test_without_shrinking_no_single_fault_is_blamed() -> None:
         one, other = Account.remote(), Account.remote()
         print([ftray.get(one.send.remote(other)) for _ in range(4)])
     """)
-    done = command("ftray.cli", "sim", "run", path, "--seeds", "0..3", "--jobs", "1", "--no-shrink", "--json")
+    options = ("--seeds", "0..3", "--fail-fast", "--jobs", "1", "--no-shrink", "--json")
+    done = command("ftray.cli", "sim", "run", path, *options)
     diagnosis = json.loads(done.stdout)["diagnosis"]
     assert "or another of the run's" in diagnosis["fault"] and "get_call_id" in diagnosis["remedy"]
 
