@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.models.texts import ENCODABLE
 
 from ftray.exceptions import SerializationError
 from ftray.serialization.codec import (
@@ -47,7 +48,14 @@ class Box:
         self.inside = inside
 
 
-scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary(max_size=100)
+scalars = (
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats(allow_nan=False)
+    | st.text(ENCODABLE)
+    | st.binary(max_size=100)
+)
 refs = st.integers(0, 5).map(Ref)
 arrays = st.lists(st.integers(-100, 100), max_size=40).map(lambda items: np.array(items, dtype="i4"))
 large = st.integers(65_530, 65_540).map(bytes)
@@ -58,7 +66,7 @@ def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return (
         st.lists(inner, max_size=20)
         | st.lists(inner, max_size=5).map(tuple)
-        | st.dictionaries(st.text(max_size=3) | st.integers(), inner, max_size=5)
+        | st.dictionaries(st.text(ENCODABLE, max_size=3) | st.integers(), inner, max_size=5)
         | inner.map(Box)
     )
 
@@ -105,7 +113,7 @@ def test_values_come_back_with_their_references(value: Any) -> None:
     assert same(deserialize(target, Ref), value)
 
 
-@given(st.lists(trees, max_size=6), st.dictionaries(st.text(max_size=5), trees, max_size=4))
+@given(st.lists(trees, max_size=6), st.dictionaries(st.text(ENCODABLE, max_size=5), trees, max_size=4))
 def test_arguments_come_back_with_their_dependencies(args: list[Any], kwargs: dict[str, Any]) -> None:
     packed = serialize_args(tuple(args), kwargs, Ref)
     nested = [value for value in [*args, *kwargs.values()] if not isinstance(value, Ref)]
@@ -153,7 +161,7 @@ plain = scalars | refs | arrays | sized
 def test_large_arguments_are_apart_and_each_is_pickled_once(shared: list[Part], data: st.DataObject) -> None:
     arguments = st.lists(st.sampled_from(shared), max_size=3).map(Argument)
     args = data.draw(st.lists(arguments | plain, max_size=6))
-    kwargs = data.draw(st.dictionaries(st.text(max_size=3), arguments | plain, max_size=3))
+    kwargs = data.draw(st.dictionaries(st.text(ENCODABLE, max_size=3), arguments | plain, max_size=3))
     given = {**dict(enumerate(args)), **kwargs}
     packed = serialize_args(tuple(args), kwargs, Ref, INLINE_BYTES_MAX)
     assert {value.pickled for value in given.values() if isinstance(value, Argument)} <= {1}

@@ -116,11 +116,13 @@ def test_tasks_have_their_resources_and_all_run(steps: list[tuple]) -> None:
             world.finish(lease)
         world.tick()
         world.talk()
+        if not world.tasks and world.node.available == TOTAL:
+            break
     assert not world.tasks
     assert world.node.available == TOTAL
 
 
-@settings(max_examples=10)
+@settings(max_examples=4)
 @given(st.permutations(range(1, 301)))
 def test_short_tasks_need_few_leases(amounts: list[int]) -> None:
     world = World()

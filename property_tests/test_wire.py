@@ -18,6 +18,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.models.texts import ENCODABLE
 from support.wire_hosts import CLUSTER, TOKEN, RawPeer, Recorder, make_reactor, settle
 
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
@@ -97,7 +98,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
     if kind is type(None):
         return st.none()
     if kind is Any:
-        return st.one_of(st.none(), st.booleans(), st.integers(-(2**63), 2**63), st.text(max_size=5))
+        return st.one_of(st.none(), st.booleans(), st.integers(-(2**63), 2**63), st.text(ENCODABLE, max_size=5))
     if isinstance(kind, typing.NewType):
         return values(kind.__supertype__)
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
@@ -105,7 +106,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return st.builds(kind, **{name: values(hint) for name, hint in fields.items()})
     simple: dict[Any, st.SearchStrategy[Any]] = {
         bytes: st.binary(max_size=20),
-        str: st.text(max_size=10),
+        str: st.text(ENCODABLE, max_size=10),
         int: st.integers(-(2**63), 2**63 - 1),
         float: st.floats(allow_nan=False),
         bool: st.booleans(),

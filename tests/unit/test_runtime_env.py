@@ -144,7 +144,7 @@ def test_its_name_is_what_it_says() -> None:
     assert json.loads(encode(two)) == {"env_vars": {"A": "1", "B": "2"}}
 
 
-texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=5)
+texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=5)
 environments = st.builds(
     RuntimeEnv,
     env_vars=st.none() | st.dictionaries(st.sampled_from("ABCD"), texts, max_size=3),

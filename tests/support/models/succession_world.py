@@ -762,15 +762,17 @@ class World:
     def note_lost_contact(self, identity):
         """Also allowed: a draining node loses contact with the node that it has asked, and then dies."""
         for node in self.nodes.values():
-            if delegate := node.delegate_of(identity.worker_id):
+            if identity.worker_id in node.owners.by_id and (delegate := node.delegate_of(identity.worker_id)):
                 if not node.is_linked(delegate) or node.is_suspect(delegate):
                     identity.out_of_contact.add(node)
                 identity.may_end |= node in identity.out_of_contact and not (node.running and node.is_listed)
 
     def judge(self):
         members = self.members()
+        knowing_of_deaths = [x for x in members if x.dead]
         for worker_id, each in self.identities.items():
-            hosts = [x for x in members if x.owners.phase_of(worker_id) in HERE or x.is_connected(worker_id)]
+            involved = [x for x in members if worker_id in x.owners.by_id or worker_id in x.procs]
+            hosts = [x for x in involved if x.owners.phase_of(worker_id) in HERE or x.is_connected(worker_id)]
             running = [x for x in hosts if x.owners.phase_of(worker_id) in (STARTING, SERVING)]
             assert len(running) <= 1, f"{name(worker_id)} has two successors: on {running}"
             if each.may_end:
@@ -791,7 +793,7 @@ class World:
                 each.has_served |= each.home.owners.phase_of(worker_id) is SERVING
             self.update_guards(each)
             self.note_lost_contact(each)
-            for node in members:
+            for node in knowing_of_deaths:
                 if each.witnesses.get(node.node_id) == node.incarnation and self.seems_dead(node, each):
                     self.judge_report(node, worker_id)
 
@@ -824,9 +826,8 @@ class World:
     def seems_dead(self, node, identity):
         """As `ClientRelay._check_liveness`, for a reference that names the original process."""
         owner = node.owners.by_id.get(identity.worker_id)
-        if node.logic.undecided or node.owners.is_pending(identity.worker_id):
-            return False
-        return (owner.node_id if owner is not None and owner.endpoint else identity.origin.node_id) in node.dead
+        node_id = owner.node_id if owner is not None and owner.endpoint else identity.origin.node_id
+        return node_id in node.dead and not node.logic.undecided and not node.owners.is_pending(identity.worker_id)
 
     def judge_report(self, node, worker_id):
         assert self.identities[worker_id].may_end or not node.is_listed, f"{node} reports {name(worker_id)} dead"

@@ -451,6 +451,7 @@ def test_a_session_that_does_not_answer_is_found_but_fails_the_command(
     from ftray.cli.find import find_cluster
 
     monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("ftray.admin.nodes.HEADS_WAIT_S", 0.1)
     root = short_root
     folder = session_module.create_session(root)
     session_module.write_token(folder, TOKEN)

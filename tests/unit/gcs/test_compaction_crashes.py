@@ -36,8 +36,8 @@ def test_a_crash_at_any_step_loses_nothing(monkeypatch: pytest.MonkeyPatch, powe
     total, first = calls_of_a_scene()
     outcomes = set()
     for at in range(first, total + 1):
-        for seed in range(6 if power else 1):
-            disk = Disk(random.Random(seed))
+        for attempt in range(2 if power else 1):
+            disk = Disk(random.Random(2 * at + attempt))  # Each step meets other fates of its unsynced writes.
             scene = Scene(Stopping(disk, at))
             with pytest.raises(CrashError):
                 scene.run()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -67,6 +68,8 @@ def test_waiters_keep_waiting_if_an_earlier_one_finds_the_object_lost():
 
 def state_writes(source):
     """Lines that assign to the state or value of an entry, or any object state to an attribute."""
+    if not re.search(r"\.(state|value)\b.*([^=!<>]= | in )|\bas \S+\.(state|value)\b", source):  # Parsing is slow.
+        return []
     lines = set()
     nodes = list(ast.walk(ast.parse(source)))
     imports = [x for x in nodes if isinstance(x, ast.ImportFrom) and x.module == "ftray.ownership.objects"]

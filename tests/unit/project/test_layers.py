@@ -29,6 +29,7 @@ IMPURE = frozenset(
 )
 IMPORT_BY_NAME = re.compile(r"\b(?:import_module|load)\(([^()]*)\)")
 """A call that imports the modules that its arguments name."""
+DEFINITION = re.compile(r"\n(?:def |class |@)")
 
 # Packages and single modules whose code is logic, and shells inside them. Elsewhere, a module whose docstring gives its
 # role as logic or pure is held to the same, but that it may log, and name types of shells.
@@ -260,11 +261,13 @@ def is_within(module: str, package: str) -> bool:
     return module == package or (package != "ftray" and module.startswith(package + "."))
 
 
+@cache
 def package_of(module: str) -> str | None:
     """The longest entry of the table that contains the module, or None."""
     return max((package for package in MAY_IMPORT if is_within(module, package)), key=len, default=None)
 
 
+@cache
 def is_logic(module: str) -> bool:
     """Whether its package is one of logic, or its own docstring says that it is."""
     if any(is_within(module, shell) for shell in SHELLS_IN_LOGIC_PACKAGES):
@@ -291,13 +294,22 @@ def statements(body: list[ast.stmt], for_types: bool = False) -> Iterator[tuple[
         yield from statements([*getattr(node, "orelse", ()), *getattr(node, "finalbody", ())], for_types)
 
 
+def parse_through_last_import(source: str) -> ast.Module:
+    """Parses a module only up to the first top-level definition after its last import, which saves most of the time."""
+    definition = DEFINITION.search(source, source.rfind("import ") + 1)
+    try:
+        return ast.parse(source[: definition.start()] if definition else source)
+    except SyntaxError:  # The cut was inside a string.
+        return ast.parse(source)
+
+
 def imports(module: str, source: str, *, is_package: bool, known: frozenset[str]) -> Iterator[Import]:
     """Each import of a module, with relative ones made absolute.
 
     `from a import b` names the module `a.b` if that is one of `known`, else `a`.
     """
     package = module if is_package else module.rpartition(".")[0]
-    for node, for_types in statements(ast.parse(source).body):
+    for node, for_types in statements(parse_through_last_import(source).body):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(alias.name, node.lineno, for_types)
@@ -393,6 +405,7 @@ def packages_in_cycles(edges: set[tuple[str, str]], packages: set[str]) -> list[
     return [name for name in in_cycles(siblings) if name in packages]
 
 
+@cache
 def layer_of(module: str) -> str:
     """The entry of the table that has a module. A module at the top that is in no entry is a layer of its own."""
     if ROOT / "chaos" in MODULES[module].parents:
@@ -401,6 +414,7 @@ def layer_of(module: str) -> str:
     return "ftray.api" if layer == "ftray.checkpoints.api" else layer
 
 
+@cache
 def ungrouped(module: str) -> str:
     """A name for a module as if the groups of `ftray.api` did not exist."""
     is_grouped = any(is_within(module, group) for group in API_GROUPS)
@@ -473,6 +487,8 @@ def test_the_code_map_has_the_packages_and_fits_one_screen() -> None:
         ("ftray.tasks.records", "import os.path", "os.path"),
         ("ftray.tasks.records", "from random import Random", "random"),
         ("ftray.scheduling.leases", "def f():\n    import socket", "socket"),
+        ("ftray.scheduling.leases", "import re\ndef f(): ...\ndef g():\n    import os\ndef h(): ...", "os"),
+        ("ftray.scheduling.leases", 'import os\nCODE = """\ndef f(): ..."""', "os"),
         ("ftray.scheduling.leases", "try:\n    import trio\nexcept ImportError:\n    pass", "trio"),
         ("ftray.gcs.state.tables", "import typing\nif typing.TYPE_CHECKING:\n    import asyncio", "asyncio"),
         ("ftray.wire.handshake", "import logging", "logging"),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import importlib
+import re
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,6 +27,11 @@ SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
     "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid",
 }  # fmt: skip
+MAY_BYPASS = re.compile(
+    rf"^ *(?:(?:import|from) (?:.*\b)?(?:{'|'.join(SYSTEM_MODULES)})\b|from ftray\.system |global )|(?<![.\w])open\(",
+    re.MULTILINE,
+)
+"""A formatted module without a match has no direct use, and need not be parsed."""
 PURE = {
     "os.PathLike", "os.fsdecode", "os.fsencode", "os.fspath", "os.strerror", "os.waitstatus_to_exitcode",
     "os.path.basename", "os.path.dirname", "os.path.isabs", "os.path.join", "os.path.normpath", "os.path.splitext",
@@ -90,6 +96,8 @@ ALLOWED = {
 
 def direct_uses(source: str) -> dict[str, int]:
     """What bypasses the seam, each with a line on which it does."""
+    if not MAY_BYPASS.search(source):
+        return {}
     nodes = list(nodes_outside_annotations(ast.parse(source)))
     names = {}
     found = {}

@@ -43,7 +43,9 @@ class Harness:
     def __init__(self, log: Path) -> None:
         self.arena_fd = memory_file("arena")
         spec = ForkServerSpec(self.arena_fd, str(log), "support.raylet_worker:obey", "support.raylet_worker:Order")
-        self.process = start_by_exec(spec)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'tests'}")
+            self.process = start_by_exec(spec)
         self.process.sock.settimeout(20)
         self.log = log
 
@@ -71,9 +73,16 @@ class Harness:
         os.close(self.arena_fd)
 
 
+@pytest.fixture(scope="module")
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
+    """One fork server for the tests that read all its reports and leave no worker."""
+    made = Harness(tmp_path_factory.mktemp("fork_server") / "log")
+    yield made
+    made.close()
+
+
 @pytest.fixture
-def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
-    monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'tests'}")
+def own_harness(tmp_path: Path) -> Iterator[Harness]:
     made = Harness(tmp_path / "log")
     yield made
     made.close()
@@ -114,12 +123,13 @@ def test_a_worker_is_forked_and_reaped(harness: Harness) -> None:
     assert read_all(out, err) == [b"to stdout\n", b"to stderr\n"]
 
 
-def test_a_worker_inherits_nothing_but_what_it_should(harness: Harness) -> None:
-    fds = [fd for _ in range(3) for fd in harness.fork(b"sleeper", "sleep")]  # their pipes pass through the template
-    out, err = harness.fork(b"w1", "report")
+def test_a_worker_inherits_nothing_but_what_it_should(own_harness: Harness) -> None:
+    # The pipes of these workers pass through the template.
+    fds = [fd for _ in range(3) for fd in own_harness.fork(b"sleeper", "sleep")]
+    out, err = own_harness.fork(b"w1", "report")
     text, errors = read_all(out, err)
     assert errors == b""
-    expected = [0, 1, 2, harness.arena_fd]
+    expected = [0, 1, 2, own_harness.arena_fd]
     assert text.decode().strip() == f"{expected} True [True, True] True True None"
     for fd in fds:
         os.close(fd)
@@ -212,25 +222,25 @@ def test_killing_an_unknown_worker_does_nothing(harness: Harness) -> None:
     read_all(*fds)
 
 
-def test_workers_exit_with_the_fork_server(harness: Harness) -> None:
-    fds = [*harness.fork(b"w1", "sleep"), *harness.fork(b"w2", "family", -1)]
+def test_workers_exit_with_the_fork_server(own_harness: Harness) -> None:
+    fds = [*own_harness.fork(b"w1", "sleep"), *own_harness.fork(b"w2", "family", -1)]
     pids = []
     for _ in range(2):
-        forked = harness.report()
+        forked = own_harness.report()
         assert isinstance(forked, Forked)
         pids.append(forked.pid)
     pids.append(int(read_line(fds[2])))
-    harness.process.sock.shutdown(socket.SHUT_RDWR)
+    own_harness.process.sock.shutdown(socket.SHUT_RDWR)
     for pid in pids:
         wait_gone(pid)
     read_all(*fds)
 
 
-def test_workers_exit_when_the_fork_server_is_killed(harness: Harness) -> None:
-    fds = harness.fork(b"w1", "sleep")
-    forked = harness.report()
+def test_workers_exit_when_the_fork_server_is_killed(own_harness: Harness) -> None:
+    fds = own_harness.fork(b"w1", "sleep")
+    forked = own_harness.report()
     assert isinstance(forked, Forked)
-    os.kill(harness.process.pid, signal.SIGKILL)
+    os.kill(own_harness.process.pid, signal.SIGKILL)
     wait_gone(forked.pid)
     read_all(*fds)
 

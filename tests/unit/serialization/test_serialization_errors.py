@@ -230,7 +230,9 @@ def test_huge_errors_are_cut() -> None:
     error = load_task_error(task_error_payload(ValueError("x" * 1_000_000), "f", 1, ""))
     assert isinstance(error, ValueError)
     assert len(str(error)) < 200_000
-    big = load_task_error(task_error_payload(ValueError(bytearray(17 << 20)), "f", 1, ""))
+    laden = ValueError("too large to pickle")
+    vars(laden)["data"] = bytes(17 << 20)
+    big = load_task_error(task_error_payload(laden, "f", 1, ""))
     assert type(big) is TaskError
 
 

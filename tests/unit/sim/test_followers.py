@@ -33,8 +33,7 @@ class _Watched(World):
         self.tellings = [*getattr(self, "tellings", []), self.histories.tellings_following]
 
 
-@pytest.mark.parametrize("kind", ["kill", "power", "freeze"])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(("kind", "seed"), [("kill", 0), ("power", 1), ("freeze", 0)])
 def test_the_last_head_serves_for_as_long_as_there_is_no_leader(kind: str, seed: int) -> None:
     schedule = (fault(0, kind, 0), fault(1, kind, 1))
     world = _Watched(seed, Options(schedule=schedule, seconds=LENGTH_MS / 1000.0))

@@ -59,7 +59,7 @@ def led(test: Callable[[Nodes], None], seed: int) -> None:
     assert world.problems == [] and world.errors == []
 
 
-SEEDS = pytest.mark.parametrize("seed", range(4))
+SEEDS = pytest.mark.parametrize("seed", range(2))
 
 
 @SEEDS

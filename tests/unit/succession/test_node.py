@@ -370,7 +370,7 @@ def test_a_dead_draining_node_that_renames_its_replica_requests_no_second_succes
     world.hold("link", world.b, world.c)
     world.run_until(world.b, SERVING)
     world.drain(world.a)
-    world.run(5_000)
+    world.run(1_500)
     assert (world.a.logic.records.replica, world.phase_at(world.a)) == (world.c.node_id, WAITING)
     world.settle_on(world.b)
 

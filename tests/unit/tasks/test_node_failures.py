@@ -18,6 +18,8 @@ from ftray.wire.task_messages import TaskOptions
 
 NODES = [b"a", b"b", b"c"]
 STEP_MS = 10
+QUIET_STEP_MS = 200
+"""The step while long tasks run and none has just ended."""
 
 
 class Run:
@@ -36,13 +38,16 @@ class Run:
         self.failed = self.now_ms = 0
         self.ids = itertools.count(1)
         running = {}
+        step_ms = STEP_MS
         while any(task.state in (QUEUED, SENT) for task in dispatcher.tasks.by_id.values()):
-            self.now_ms += STEP_MS
+            self.now_ms += step_ms
             self.retries.nodes.tick(self.now_ms)
             for node_id in NODES:
                 if node_id not in running and (lease := self.grant(node_id)):
                     bad = fails(next(iter(lease.inflight))[0], node_id)
                     running[node_id] = lease, bad, self.now_ms + (STEP_MS if bad else work_ms)
+            next_end_ms = min((end_ms for _, _, end_ms in running.values()), default=0)
+            step_ms = QUIET_STEP_MS if next_end_ms > self.now_ms + QUIET_STEP_MS else STEP_MS
             for node_id, (lease, bad, end_ms) in list(running.items()):
                 if end_ms <= self.now_ms:
                     del running[node_id]

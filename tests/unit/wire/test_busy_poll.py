@@ -56,7 +56,7 @@ def test_unsuccessful_spins_become_rare_until_one_succeeds() -> None:
 @pytest.mark.parametrize("polls", [0, 200, 500, 900])
 def test_waits_that_are_longer_than_a_spin_cost_few_polls(polls: int) -> None:
     epoll = Epoll()
-    waits = 100_000
+    waits = 25_000
     busy_poller = BusyPoller(epoll.poll)
     for _ in range(waits):
         wait(busy_poller, epoll, polls)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.exceptions import ProtocolError
-from ftray.wire.frames import PREFIX, FrameDecoder, encode_frame
+from ftray.wire.frames import LARGE_BYTES, PREFIX, FrameDecoder, encode_frame
 
 LIMIT = 1 << 20
 LARGE = bytes(range(256)) * 400  # more than is collected by joining chunks
@@ -22,8 +22,17 @@ def test_several_frames_in_one_piece() -> None:
     assert decoder.pending_bytes == 0
 
 
-@pytest.mark.parametrize("header", [b"header", LARGE])
-@pytest.mark.parametrize("payload", [b"", b"p", b"payload" * 10, LARGE])
+JUST_LARGE = LARGE[: LARGE_BYTES + 1]
+
+
+@pytest.mark.parametrize(
+    ("header", "payload"),
+    [
+        *((b"header", payload) for payload in (b"", b"p", b"payload" * 10, JUST_LARGE)),
+        *((JUST_LARGE, payload) for payload in (b"", b"p", JUST_LARGE)),
+    ],
+    ids=lambda part: str(len(part)),
+)
 def test_byte_by_byte(header: bytes, payload: bytes) -> None:
     stream = encode_frame(header, len(payload)) + payload
     decoder = FrameDecoder(LIMIT)

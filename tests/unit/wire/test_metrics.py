@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
+from support.models.texts import ENCODABLE
 
 from ftray.admin.metric_families import build
 from ftray.admin.metrics import NodeSamples, sum_samples
@@ -151,7 +152,9 @@ KEYS = st.sampled_from(["", "k", "k-", "k_", "le", "node_id", "__name__", "1"])
 
 
 @settings(max_examples=30)
-@given(st.lists(st.tuples(st.integers(0, 3), NAMES, st.dictionaries(KEYS, st.text(max_size=3)), st.floats())))
+@given(
+    st.lists(st.tuples(st.integers(0, 3), NAMES, st.dictionaries(KEYS, st.text(ENCODABLE, max_size=3)), st.floats()))
+)
 def test_nothing_that_is_recorded_breaks_the_page(updates):
     recorder.reset()
     for kind, name, tags, value in updates:
