@@ -26,8 +26,12 @@ LONGER = {("chaos", "licence"): ("--duration", "90")}
 """Most kills hit a task that only waits for the lock, so the default of about eight faults can miss its holder."""
 ONE_AT_A_TIME = {"sim": ("--jobs", "1"), "chaos": ()}
 """For the bugs. Further jobs would run seeds beyond the first failure, whose results are discarded."""
-LATER_SEEDS = {("sim", "votes"): ("--seeds", "5..39")}
-"""No earlier seed kills `count` between its call and its reply."""
+LATER_SEEDS = {
+    ("sim", "votes"): ("--seeds", "5..39"),
+    ("sim", "licence"): ("--seeds", "6..39"),
+    ("sim", "split"): ("--seeds", "16..39"),
+}
+"""No earlier seed shows the bug, so searching those would only take time."""
 BUGS_IN_CI = {"sim": CULPRITS, "chaos": ["export"]}
 FIXES_IN_CI = {"sim": ["sales", "billing"], "chaos": []}
 """The others are `long`: the tools share their verdicts, which test_chaos_programs.py checks on real processes."""
