@@ -8,8 +8,8 @@ PROCESSES ?= logical
 # All tests run in PROCESSES processes (by default one for each core), whole modules at a time. The stacks of a test that
 # hangs are then printed by faulthandler, since pytest-timeout can't be heard. A selection runs in one process, where --pdb
 # and -s work.
-SIDE_BY_SIDE := -n $(PROCESSES) --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
-PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
+SIDE_BY_SIDE = -n $(PROCESSES) --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
+PYTEST = -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 SIM_PROGRAMS_ARGS ?= --seeds 0..499
 BENCH ?=
@@ -59,6 +59,8 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 # installation.
 test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries bench: export PYTHONDONTWRITEBYTECODE :=
 
+# The default tests wait for a fifth of their time, which a further process uses.
+test: PROCESSES = $(shell expr $$(nproc) + 1)
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
 
