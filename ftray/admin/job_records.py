@@ -123,8 +123,12 @@ class Job:
     @property
     def may_start(self) -> bool:
         """Whether the entrypoint may start once more."""
+        return self.allows_starts(1)
+
+    def allows_starts(self, count: int) -> bool:
+        """Whether the entrypoint may start so many more times."""
         limit = self.submission.request.max_restarts
-        return limit < 0 or len(self.attempts) <= limit
+        return limit < 0 or len(self.attempts) + count - 1 <= limit
 
     def has_used(self, incarnation: int) -> bool:
         """Whether a start would replace an earlier one's records. On a restored cluster, incarnations begin again."""

@@ -35,6 +35,7 @@ from ftray.api.calls.options import (
 from ftray.api.calls.placing import is_placed, placing_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.api.cluster.restarts import free_actor_name, warn_if_from_earlier_start
 from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
@@ -223,6 +224,8 @@ class ActorClass(Makes[T, P]):
                 number_actor(core, creation)
             register = _adopted_if_creator_is_durable(core, creation, register)
             if register.name:
+                if not options.get("get_if_exists"):
+                    free_actor_name(core, register.namespace, register.name)
                 named = msgspec.msgpack.encode(NamedFacts(core.runtime.endpoint, facts, _handle_owner(creation)))
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
@@ -481,6 +484,8 @@ def _find(core: Core, name: str, namespace: str) -> ActorHandle | None:
     if record is None or (stored := ask_gcs(core, what, core.gcs.read_kv, HANDLES, record.actor_id)) is None:
         return None
     named = msgspec.msgpack.decode(stored, type=NamedFacts)
+    if not named.facts.durable:
+        warn_if_from_earlier_start(core, record)
     handle = _new_handle(core, record, named.handle_owner, named.owner_endpoint, named.facts)
     return handle if named.handle_owner or _keeps_actor_alive(core, handle._ftray_ref) else None
 

@@ -225,7 +225,8 @@ def init(
     - `_system_config`: settings by name, such as `{"task_max_retries": 0}`.
 
     These describe this program:
-    - `namespace`: programs with the same namespace see each other's named actors. By default each has its own.
+    - `namespace`: programs with the same namespace see each other's named actors. By default each has its own,
+      which a submitted job keeps when it restarts.
     - `runtime_env`: environment variables, files, packages and a setup hook for all its tasks and actors, as a dict or
       an `ftray.runtime_env.RuntimeEnv`.
     - `checkpoint_dir`: a folder or an fsspec URL for the results of tasks with `checkpoint=True`. A later run with the

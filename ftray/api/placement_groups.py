@@ -13,6 +13,7 @@ from msgspec import structs
 
 from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.api.cluster.restarts import free_group_name
 from ftray.api.entry import get_core, running_core
 from ftray.api.startup.init_types import warn_ignored
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
@@ -180,6 +181,8 @@ def placement_group(
     )
     if any(where):
         command = CreateGroupWhere(**structs.asdict(command), where=where)
+    if name:
+        free_group_name(core, core.runtime.namespace, name)
     result = ask_gcs(core, "the placement group", core.gcs.command, command)
     if not result.ok:
         raise also(ValueError, SystemFailure)(f"cannot create the placement group: {result.message or result.code}")

@@ -7,6 +7,7 @@ Rules:
 - It stores the submission itself if the head died before doing so, and exits if another submission has the id.
 - It records an attempt before it starts the entrypoint. So `max_restarts` also limits the moves of a drain, which cost
   an actor no restart.
+- It finishes the jobs of earlier drivers before it starts the entrypoint, so their actors' names are free.
 - A driver fails when its node does. So a failure counts only if the node still responds and this incarnation is the
   current one.
 """
@@ -29,11 +30,12 @@ from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.job_records import Attempt, Job, LogTail, Outcome, Submission, key_of
 from ftray.admin.jobs import JobTable, now_ms
-from ftray.api.startup.submitted import JOB_VARIABLE, JobLink
+from ftray.api.startup.submitted import JOB_VARIABLE, JobLink, shared_file
 from ftray.exceptions import GcsUnavailableError
+from ftray.gcs.state.commands import DeathCauseRecord, FinishJob
 from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
-from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, NodeRecord, Table, kv_key
+from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, NodeRecord, NodeState, Table, kv_key
 from ftray.ids import host_of
 from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
 from ftray.jobs.output import COPIES, OutputWriter, choose_copies
@@ -176,8 +178,9 @@ class _Supervision:
         if job.attempts:
             note = f"\n[ftray: restart {len(job.attempts)} of the job, because {records.loss_of(self._actor)}]\n"
             writer.write(note.encode())
+            self._finish_earlier_drivers(job)
         try:
-            entrypoint = Entrypoint(self._submission.request.entrypoint, self._variables())
+            entrypoint = Entrypoint(self._submission.request.entrypoint, self._variables(job))
         except OSError as error:
             text = f"The entrypoint could not be started: {error}"
             return Outcome(records.FAILED, text, now_ms(), "JOB_ENTRYPOINT_COMMAND_START_ERROR")
@@ -226,12 +229,24 @@ class _Supervision:
         job = self._retry_until_leader(partial(self._table.stored, self._submission.submission_id))
         return job is not None and job.resumes(self._incarnation)
 
-    def _variables(self) -> dict[str, str]:
+    def _finish_earlier_drivers(self, job: Job) -> None:
+        """A driver may outlive its supervisor for a moment, or for as long as its node is slow to report its end."""
+        for driver in job.drivers:
+            if driver.incarnation == job.drivers[-1].incarnation:  # That incarnation has finished the earlier ones.
+                cause = DeathCauseRecord(pid=driver.pid, what="driver", reason=records.loss_of(self._actor))
+                self._retry_until_leader(partial(self._connection.command, FinishJob(driver.job_id, cause)))
+
+    def _has_other_machines(self) -> bool:
+        nodes = self._retry_until_leader(partial(self._connection.read_all, Table.NODES)).values()
+        return len({(node.hostname, host_of(node.endpoint)) for node in nodes if node.state is NodeState.ALIVE}) > 1
+
+    def _variables(self, job: Job) -> dict[str, str]:
         runtime = self._runtime
         submission = self._submission
         own = decode(runtime.environment).get("env_vars", {})
         variables = variables_for(os.environ, node_variables(), own, bool(submission.request.entrypoint_num_gpus))
         session_dir = os.path.dirname(os.path.dirname(runtime.raylet_endpoint.removeprefix("unix:")))
+        may_restart = job.allows_starts(2)  # `job` does not have this start yet.
         link = JobLink(
             runtime.reactor.cluster_id,
             submission.supervisor,
@@ -239,6 +254,11 @@ class _Supervision:
             key_of(submission, records.DRIVER),
             runtime.environment,
             resources_of(submission.request),
+            folder=os.readlink("/proc/self/cwd"),  # Unlike `getcwd`, this works in a deleted folder.
+            may_restart=may_restart,
+            has_other_machines=may_restart and self._has_other_machines(),
+            earlier_jobs=tuple(driver.job_id for driver in job.drivers),
+            drivers_path=shared_file(),
         )
         variables[JOB_VARIABLE] = link.save()
         variables["FTRAY_ADDRESS"] = session_dir

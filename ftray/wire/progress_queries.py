@@ -86,6 +86,7 @@ class Part(Struct, array_like=True):
     error: str = ""
     knows_calls: bool = False
     """False from a keeper of release 0.2.0, which ignores `call` and `base`."""
+    job_may_restart: bool = False
 
 
 class ProgressWarning(PeerQuery):

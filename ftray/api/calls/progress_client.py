@@ -37,6 +37,10 @@ from ftray.worker.runtime.waiting import Answer, block
 Address = tuple[bytes, str]
 POOL_PAUSES_S = (0.001, 0.01, 0.1, 1.0, 4.0)
 """A pool records a batch just after it has sent it, so the batch may ask for its first turn too early."""
+LOST_AT_RESTART = (
+    "The task {} saves progress that a restart of the job would lose, because only the driver keeps it. To keep it "
+    "for a restart, give the task checkpoint=True, and the job a checkpoint_dir that all machines share"
+)
 
 
 class KeeperError(Exception):
@@ -90,6 +94,8 @@ class KeeperClient:
         self._owner: Address = (peer.worker_id, peer.endpoint)
         self._is_owned_by_driver: bool = peer.is_driver
         self._keepers_with_calls: set[Address] = set()
+        self._task_name = context.function_name
+        self._warns_of_restart = False
         self._base: Rank = ()
         """The rank of the last save, if the keeper has taken it."""
 
@@ -135,6 +141,7 @@ class KeeperClient:
         part = msgspec.msgpack.decode(answer, type=Part)
         if part.knows_calls:
             self._keepers_with_calls.add(keeper)
+        self._warns_of_restart = part.job_may_restart
         if part.error:
             raise KeeperError(part.error)
         return part
@@ -160,6 +167,9 @@ class KeeperClient:
             from ftray.checkpoints.api.progress_evidence import commit_basis
 
             values.basis = commit_basis(self._core, turn.checkpoint[0])
+        elif self._warns_of_restart:
+            self._warns_of_restart = False
+            self.warn(f"{self._task_name} restart", LOST_AT_RESTART.format(self._task_name))
         chunks = values.encode_change(key) if base and keeper in self._keepers_with_calls else None
         if chunks is None:
             base = ()

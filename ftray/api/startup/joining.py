@@ -78,6 +78,8 @@ def join(
         from ftray.api.startup.submitted import JobLink
 
         submitted = JobLink.load(cluster_id)
+    default_namespace = "" if namespace or submitted is None else submitted.take_namespace()
+    namespace = namespace or default_namespace
     cwd = _workers_directory(submitted is not None and submitted.has_working_dir)
     paths = import_paths.first()
     runtime = Runtime(Config(), token, cluster_id, is_driver=True, tls_dir=_tls_dir(info, own_node))
@@ -143,7 +145,9 @@ def join(
 
             begin(core, checkpoint_dir)
         if submitted is not None:
-            runtime_env = submitted.attach(core, runtime_env)
+            runtime_env = submitted.attach(core, runtime_env, default_namespace)
+            if checkpoint_dir:
+                submitted.check_checkpoint_dir(checkpoint_dir, session_dir)
         if not own_node:
             runtime_env = _with_library_settings(runtime_env)
         _set_job_environment(core, _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE)))

@@ -185,6 +185,13 @@ JOB_SUPERVISORS = _declare(
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )
+JOB_RESTARTS = _declare(
+    "job-restarts-v1",
+    key="job id of a restarted driver",
+    value="`api.cluster.restarts.Restart`",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
 
 # --- actors -----------------------------------------------------------------------------------------------------------
 

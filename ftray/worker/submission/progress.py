@@ -165,6 +165,8 @@ class ProgressKeeper:
         self._warned: set[str] = set()
         self.files: ProgressFiles | None = None
         """The files of saved progress. Only the driver of a job with a checkpoint directory has them."""
+        self.job_may_restart = False
+        """This process is the driver of a submitted job that has restarts left."""
         self.slots: dict[bytes, _Slot] = {}
         self._ended = Ended()
         peers.serve(SaveProgress, lambda peer, query, reply: self._start(query, partial(self._save, query), reply))
@@ -227,7 +229,7 @@ class ProgressKeeper:
             data = value.parts[query.index]() if query.index < len(value.parts) else b""
         except OSError as error:
             return encode(Part(error=str(error), knows_calls=True))
-        return encode(Part(value.rank, len(value.parts), data, knows_calls=True))
+        return encode(Part(value.rank, len(value.parts), data, knows_calls=True, job_may_restart=self.job_may_restart))
 
     def _on_warning(self, peer: PeerHello, query: ProgressWarning, reply: Reply) -> None:
         self._answer_in_thread(partial(self.warn, query.topic, query.text), reply)

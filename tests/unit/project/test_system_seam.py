@@ -69,6 +69,7 @@ NOT_SIMULATED = {
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
+    "checkpoints/lifetimes.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
     "checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome

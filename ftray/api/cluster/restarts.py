@@ -1,0 +1,111 @@
+"""Tells the processes of a restarted job about its earlier starts, and handles the names that those have left.
+
+Role: shell; call the functions without the lock. Each start of a submitted job has a new job id, and the default
+namespace of the start before it. So detached actors and placement groups of an earlier start may still have names.
+
+Rule: a program that creates a name in its default namespace gets a new actor or group, as in its first start. It gets
+the earlier one only by asking for it.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import msgspec
+
+from ftray import system
+from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.gcs.state.commands import JobKvPut, KillActor, RemoveGroup
+from ftray.gcs.state.namespaces import JOB_RESTARTS
+from ftray.gcs.state.tables import ActorRecord, GroupRecord
+from ftray.worker.core import Core
+
+log = logging.getLogger("ftray.worker")
+
+REPLACED = "its job was restarted, and has created another one with its name"
+
+
+class Restart(msgspec.Struct, frozen=True):
+    earlier_jobs: tuple[bytes, ...]
+    """The job ids of the drivers of all earlier starts."""
+    default_namespace: str = ""
+    """The namespace that ftray has kept for this driver; empty if the program has chosen its own."""
+
+
+class _Process:
+    def __init__(self) -> None:
+        self.restarts: dict[bytes, Restart | None] = {}
+        """By job id."""
+        self.warned_actors: set[bytes] = set()
+
+
+_process = system.process_local(_Process)
+
+
+def record_restart(core: Core, restart: Restart) -> None:
+    """Declares a driver's job a restart, before it submits anything."""
+    job_id = core.runtime.job_id
+    _process.restarts[job_id] = restart
+    command = JobKvPut(job_id, JOB_RESTARTS, job_id, msgspec.msgpack.encode(restart))
+    ask_gcs(core, "recording the job's restart", core.gcs.command, command)
+
+
+def restart_of(core: Core) -> Restart | None:
+    """Describes the earlier starts of this process's job; None in a first start. A worker asks the GCS once."""
+    job_id = core.runtime.job_id
+    if job_id not in _process.restarts and not core.runtime.is_driver:
+        stored = ask_gcs(core, "asking whether the job was restarted", core.gcs.read_kv, JOB_RESTARTS, job_id)
+        _process.restarts[job_id] = None if stored is None else msgspec.msgpack.decode(stored, type=Restart)
+    return _process.restarts.get(job_id)
+
+
+def free_actor_name(core: Core, namespace: str, name: str) -> None:
+    """Ends the actor that an earlier start has left under a name that this start creates."""
+    if not _is_kept(core, namespace):
+        return
+    what = f"replacing actor {name!r}"
+    record = ask_gcs(core, what, core.gcs.named_actor, namespace, name)
+    if record is not None and _is_from_earlier_start(core, record):
+        ask_gcs(core, what, core.gcs.command, KillActor(record.actor_id, True, REPLACED))
+        log.warning(
+            "the restarted job creates the actor %r again, so the actor of its earlier start is ended, and its state "
+            "is discarded. To continue with that actor, create it with get_if_exists=True",
+            name,
+        )
+
+
+def free_group_name(core: Core, namespace: str, name: str) -> None:
+    """Removes the placement group that an earlier start has left under a name that this start creates."""
+    if not _is_kept(core, namespace):
+        return
+    what = f"replacing placement group {name!r}"
+    record = ask_gcs(core, what, core.gcs.named_group, namespace, name)
+    if record is not None and _is_from_earlier_start(core, record):
+        ask_gcs(core, what, core.gcs.command, RemoveGroup(record.group_id, REPLACED))
+        log.warning(
+            "the restarted job creates the placement group %r again, so the group of its earlier start is removed "
+            "with its actors. To continue with that group, look it up with get_placement_group",
+            name,
+        )
+
+
+def warn_if_from_earlier_start(core: Core, actor: ActorRecord) -> None:
+    """Warns once that an actor, which is not durable and so takes no idempotency keys, may get calls twice."""
+    if actor.actor_id not in _process.warned_actors and _is_from_earlier_start(core, actor):
+        _process.warned_actors.add(actor.actor_id)
+        log.warning(
+            "the restarted job has found the actor %r of its earlier start, so calls that the job repeats take effect "
+            "twice. If that is wrong, give the actor durable=True and its calls an idempotency_key, or create it "
+            "without lifetime='detached'",
+            actor.name,
+        )
+
+
+def _is_kept(core: Core, namespace: str) -> bool:
+    restart = restart_of(core)
+    return restart is not None and namespace == restart.default_namespace
+
+
+def _is_from_earlier_start(core: Core, record: ActorRecord | GroupRecord) -> bool:
+    restart = None if record.job_id == core.runtime.job_id else restart_of(core)
+    return restart is not None and record.job_id in restart.earlier_jobs
