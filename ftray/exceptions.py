@@ -554,6 +554,11 @@ class ActorUnavailableError(ActorError):
     """The actor is temporarily unreachable; the call may have run. Retry it, or set `max_task_retries`."""
 
 
+class IdempotencyKeyError(FtrayError, ValueError):
+    """A call's idempotency key was first used for another method, or its result is no longer kept. The call has had no
+    effect. Give each operation a key of its own, and keep the results of keyed calls small."""
+
+
 class ActorUnschedulableError(ActorError):
     """No node of the cluster can host the actor. Correct its resources or strategy, or add nodes that fit."""
 

@@ -13,10 +13,11 @@ import msgspec
 from ftray import system
 from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.calls.arguments import NOTHING, pack
-from ftray.api.calls.options import METHOD_OPTIONS, check_options
+from ftray.api.calls.options import IDEMPOTENCY_KEY_CHARS_MAX, METHOD_OPTIONS, check_options
 from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
+from ftray.exceptions import UsageValueError
 from ftray.ids import ActorID, return_ids, task_id_of
 from ftray.tasks.actor_calls import REFUSING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
@@ -149,18 +150,19 @@ def _load_handle(ref: ObjectRef[Any], facts: bytes) -> ActorHandle:
     return ActorHandle(ref, msgspec.msgpack.decode(facts, type=HandleFacts))
 
 
-def _load_method(handle: ActorHandle, name: str, facts: bytes) -> ActorMethod:
-    return ActorMethod(handle, _Method(name, msgspec.msgpack.decode(facts, type=MethodFacts), handle))
+def _load_method(handle: ActorHandle, name: str, facts: bytes, idempotency_key: str = "") -> ActorMethod:
+    return ActorMethod(handle, _Method(name, msgspec.msgpack.decode(facts, type=MethodFacts), handle), idempotency_key)
 
 
 class ActorMethod(Method[P, R]):
     """A method of an actor. Like a handle, it can be passed to tasks and other actors."""
 
-    __slots__ = ("_handle", "_method")
+    __slots__ = ("_handle", "_idempotency_key", "_method")
 
-    def __init__(self, handle: ActorHandle, method: _Method) -> None:
+    def __init__(self, handle: ActorHandle, method: _Method, idempotency_key: str = "") -> None:
         self._handle = handle
         self._method = method
+        self._idempotency_key = idempotency_key
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._method.name == "__ftray_ready__":
@@ -174,17 +176,32 @@ class ActorMethod(Method[P, R]):
     @overload
     def options(self, *, num_returns: int | str, **options: Any) -> ActorMethod[P, Any]: ...
     def options(self, **options: Any) -> Any:
-        """Returns the method with other options. Raises TypeError, or ValueError (also for an unknown group)."""
-        check_options(options, METHOD_OPTIONS, f"the method {self._method.name}")
+        """Returns the method with other options. Raises TypeError, or ValueError (also for an unknown group).
+
+        `idempotency_key` (str of at most 1,000 characters) is for durable actors. Of all calls with the same key, from
+        any caller, only the first runs. The others get its result.
+        """
         facts = self._handle._ftray_facts
+        key: Any = options.get("idempotency_key")
+        is_common_key = type(key) is str and 0 < len(key) <= IDEMPOTENCY_KEY_CHARS_MAX and key.isascii()
+        if is_common_key and len(options) == 1 and facts.durable:  # Every keyed call pays for this method.
+            return ActorMethod(self._handle, self._method, key)
+        check_options(options, METHOD_OPTIONS, f"the method {self._method.name}")
+        if key and not facts.durable:
+            raise UsageValueError(
+                f"idempotency_key is an option of calls of durable actors, and {facts.class_name} is not durable: it "
+                "would forget its keys in a restart. Create it with durable=True"
+            )
         group = options.get("concurrency_group")
         if group is not None and group not in facts.groups:
             raise unknown_group(group, f"{facts.class_name}.{self._method.name}", facts.groups)
-        return ActorMethod(self._handle, self._method.with_options(options, self._handle))
+        key = str.__str__(key or self._idempotency_key)  # A subclass, such as an enum, counts by its characters.
+        return ActorMethod(self._handle, self._method.with_options(options, self._handle), key)
 
     def __reduce__(self) -> tuple[Any, ...]:
         facts = self._method.resolved_facts(self._handle)
-        return _load_method, (self._handle, self._method.name, msgspec.msgpack.encode(facts))
+        args = self._handle, self._method.name, msgspec.msgpack.encode(facts)
+        return _load_method, (*args, self._idempotency_key) if self._idempotency_key else args
 
     def __getattr__(self, name: str) -> NoReturn:
         if name in ActorMethod.__slots__:
@@ -244,6 +261,7 @@ class ActorMethod(Method[P, R]):
             system.wall_time(),
         )
         task.method = method.name
+        task.idempotency_key = self._idempotency_key
         core.actors.submit(handle._ftray_calls, task, data)
         if kept:
             kept.clear()

@@ -38,9 +38,10 @@ def restart_actor(actor: ActorHandle, cls: ActorClass[Any, Any] | type | None = 
     """Restarts a durable actor, parked or alive, from its saved state. It keeps its name, its id and its handles.
 
     With `cls`, the state is loaded into that class, and the handle that is returned has its methods. Of the options of
-    `cls`, only `runtime_env`, `checkpoint_every` and `event_loop` apply. A running call may finish first, and no
-    restart is spent. This returns before the actor is alive: calls wait for it, and raise ActorParkedError if the state
-    does not load.
+    `cls`, only `runtime_env`, `checkpoint_every`, `max_idempotency_keys` and `event_loop` apply.
+
+    A running call may finish first, and no restart is spent. This returns before the actor is alive: calls wait for it,
+    and raise ActorParkedError if the state does not load.
 
     Raises ValueError if the actor is not durable, and FtrayError if it is dead or the GCS refuses.
     """
@@ -105,6 +106,7 @@ def _new_code(
         asynchronous=(options.get("event_loop") or old.asynchronous or "asyncio") if known.asynchronous else "",
         environment=_environment(core, old.environment, options.get("runtime_env")),
         checkpoint_every=options.get("checkpoint_every") or old.checkpoint_every,
+        max_idempotency_keys=options.get("max_idempotency_keys") or old.max_idempotency_keys,
     )
     handle = ask_gcs(core, "ftray.restart_actor", core.gcs.read_kv, HANDLES, old.task_id) if old.name else None
     if handle is not None:

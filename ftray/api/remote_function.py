@@ -364,6 +364,7 @@ def remote(*args: Any, **options: Any) -> Any:
       `max_task_retries` default to -1.
     - `checkpoint_every` (int; default: 1): a durable actor saves its state after this many calls, and logs the calls in
       between.
+    - `max_idempotency_keys` (int; default: 1,000,000): how many idempotency keys a durable actor remembers.
     - `max_concurrency` (int; default: 1, or 1,000 for an async actor): the most calls that run at once.
     - `concurrency_groups` (dict of names and ints; default: none): groups of methods, each with its own such limit.
     - `allow_out_of_order_execution` (bool; default: true if calls run concurrently): whether later calls may overtake

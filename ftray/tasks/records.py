@@ -140,6 +140,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     the function."""
     losses: Losses | None = None
     """The task's attempts that ended with the loss of their nodes."""
+    idempotency_key: str = ""
 
     @property
     def result_count(self) -> int:

@@ -1,4 +1,4 @@
-"""The notices that a caller sends to a durable actor beside its calls.
+"""The notices that a caller sends to a durable actor beside its calls, and the form of a call's idempotency key.
 
 Role: pure data. These notices are pushes of reserved methods that get no reply, so they keep their order with the calls
 and cost other actors nothing. Their payloads are the keys of calls, concatenated.
@@ -23,7 +23,20 @@ RECEIVED = "__ftray_received__"
 ROLLBACK_FAILED = "its state could not be rolled back"
 """The start of the reason with which a durable actor's worker exits if it cannot rebuild its instance. Its raylet
 reports that as a failed load."""
+KEY_MARK = " [needs a newer ftray] idempotency_key="
+"""Joins a method's name and a call's idempotency key, in pushes and packed tasks. The previous release would drop a
+field of its own, and repeat the effect. This way it passes the key on, and as the callee it finds no such method."""
 _KEY = re.compile(b".{1,%d}" % TASK_ID_BYTES, re.DOTALL)
+
+
+def with_key(method: str, idempotency_key: str) -> str:
+    return f"{method}{KEY_MARK}{idempotency_key}" if idempotency_key else method
+
+
+def split_key(method: str) -> tuple[str, str]:
+    """The inverse of `with_key`."""
+    name, _, idempotency_key = method.partition(KEY_MARK)
+    return name, idempotency_key
 
 
 def notice(actor_id: bytes, method: str, task_ids: Iterable[bytes]) -> tuple[PushActorTask, bytes]:

@@ -28,6 +28,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `wait_messages.py`, queries about waits | no `explains_waits`; its refusal | explanations and warnings leave it out |
 | `EarlyCall.sources` | its absence | an early call that it has recorded matches a call with any result |
 | `PushActorTask.durable_caller` | empty | its successor's calls wait a minute, even while it is still restarting |
+| idempotency keys | | its actors fail a keyed call with an `AttributeError` (`durable_calls.KEY_MARK`) |
+| format 2 of a durable actor's log | | it does not load a state with idempotency keys or a `DurableDict` |
 | `WillResend` | its refusal | a call that its next incarnation has not sent again within a minute fails |
 | `AskCallTurn` | its refusal | retries reach its actors together, and each pays for the next crash |
 | `GetDeathCause.node_id`, `DeathCauseReply.start_marks` | None | all calls in flight pay for an actor's crash |

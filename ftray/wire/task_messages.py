@@ -32,7 +32,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
 
     Three kinds of options are elsewhere. Resources, placement and the runtime environment select the scheduling class,
     and `num_returns` and the retry limits initialize fields of the `TaskRecord`. The options of checkpoints are
-    compiled into the exported function.
+    compiled into the exported function. An idempotency key belongs to one call, and is in its `TaskRecord`.
     """
 
     name: str = ""
@@ -133,6 +133,7 @@ class PushActorTask(Message, tag=3):
     task_id: bytes
     actor_id: bytes
     method: str
+    """The method's name, with the call's idempotency key if it has one (`durable_calls.with_key`)."""
     num_returns: int
     attempt: Count = 0
     args_bytes: Count = 0

@@ -95,3 +95,5 @@ class ActorCreation(msgspec.Struct, array_like=True):
     """`owner` counts its handles, but the GCS has another owner for it (`api/calls/adoption.py`)."""
     ends_with_node: bool = False
     """Without restarts left, it does not move off a draining node even if it is detached. The alias sets this."""
+    max_idempotency_keys: int = 0
+    """0 selects the default."""

@@ -165,8 +165,9 @@ def check_durable(options: Mapping[str, Any], asynchronous: bool, class_name: st
     """Raises ValueError if the options of a durable actor contradict each other."""
     what = f"the remote class {class_name}"
     if not options.get("durable"):
-        if options.get("checkpoint_every") is not None and options.get("durable") is None:
-            raise ValueError(f"checkpoint_every of {what} is an option of durable actors: add durable=True")
+        for name in ("checkpoint_every", "max_idempotency_keys"):
+            if options.get(name) is not None and options.get("durable") is None:
+                raise ValueError(f"{name} of {what} is an option of durable actors: add durable=True")
         return
     concurrency = options.get("max_concurrency")
     if options.get("concurrency_groups"):

@@ -23,6 +23,7 @@ from ftray.wire.text import is_text
 NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
 NO_BOUND = -1
 TIMEOUT_MAX_S = 10**12
+IDEMPOTENCY_KEY_CHARS_MAX = 1_000
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks")
@@ -68,12 +69,14 @@ ACTOR_OPTIONS = frozenset(
         "allow_out_of_order_execution",
         "durable",
         "checkpoint_every",
+        "max_idempotency_keys",
     )
 )
-METHOD_OPTIONS = frozenset(
+_COMMON_METHOD_OPTIONS = frozenset(
     ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", *AHEAD_OPTIONS, *HINTS)
 )
-DECLARED_METHOD_OPTIONS = METHOD_OPTIONS | {"read_only"}
+METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"idempotency_key"}
+DECLARED_METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"read_only"}
 """The options of `ftray.method`. A caller cannot declare that a method only reads."""
 
 
@@ -109,6 +112,11 @@ def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) 
             raise UsageTypeError(f"ftray does not have the option {name} (of {what}): {advice}")
         if name not in known and name in TASK_ONLY_OPTIONS:
             raise UsageTypeError(f"{name} is an option of tasks, not of {what}: {TASK_ONLY_OPTIONS[name]}")
+        if name not in known and name == "idempotency_key":
+            raise UsageTypeError(
+                f"{name} is an option of one call of a durable actor, not of {what}: write "
+                "actor.method.options(idempotency_key=...).remote(...)"
+            )
         if name not in known:
             hint = did_you_mean(name, known, ".")
             raise UsageTypeError(f"unknown option {name!r} of {what}{hint} Known are: {', '.join(sorted(known))}")
@@ -157,6 +165,16 @@ def _check_dict(name: str, value: Any, what: str) -> None:
 def _check_name(name: str, value: Any, what: str) -> None:
     if not isinstance(value, str) or not value:
         raise UsageTypeError(f"{name} of {what} must be a non-empty string, not {value!r}")
+    check_text(f"{name} of {what}", value)
+
+
+def _check_idempotency_key(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, str):
+        raise UsageTypeError(f"{name} of {what} must be a string, not {type(value).__name__}: convert it with str()")
+    if not 0 < len(value) <= IDEMPOTENCY_KEY_CHARS_MAX:
+        raise UsageValueError(
+            f"{name} of {what} must have a length of 1 to {IDEMPOTENCY_KEY_CHARS_MAX:,} characters, not {len(value):,}"
+        )
     check_text(f"{name} of {what}", value)
 
 
@@ -238,9 +256,11 @@ VALUE_CHECKS: dict[str, Callable[[str, Any, str], object]] = {
     "enable_task_events": _check_bool,
     "event_loop": _check_event_loop,
     "get_if_exists": _check_bool,
+    "idempotency_key": _check_idempotency_key,
     "lifetime": _check_lifetime,
     "max_calls": partial(check_integer, least=0, also="0 means unlimited"),
     "max_concurrency": _check_positive,
+    "max_idempotency_keys": _check_positive,
     "max_pending_calls": _check_limit,
     "max_restarts": _check_retries,
     "max_retries": _check_retries,

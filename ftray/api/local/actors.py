@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from types import AsyncGeneratorType
@@ -20,6 +21,7 @@ from typing import Any
 from ftray.api.local.calls import Call
 from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
+from ftray.api.local.keyed_calls import LocalKeys
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
 from ftray.api.local.variables import Variables
 from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
@@ -60,6 +62,17 @@ class LocalActor:
         self.codec: StateCodec | None = None
         self.saved: tuple[bytes, list[Any]] | None = None
         """A durable actor's pickled state, and the references in it."""
+        self.keys = LocalKeys(creation)
+
+    def method(self, task: TaskRecord) -> Callable[..., Any]:
+        """The function that runs a call."""
+        if self.mode is None:
+            return _raise_exit
+        message: Any = task
+        method = self.mode.method(message)
+        if not task.idempotency_key:
+            return method
+        return partial(self.keys.call if self.loop is None else self.keys.call_in_loop, task, method)
 
     def save(self) -> None:
         """Saves a durable actor's state. Raises SerializationError, after returning to the state saved before."""
@@ -71,25 +84,26 @@ class LocalActor:
         except SerializationError:
             self.restore()
             raise
+        self.keys.on_saved()
 
     def restore(self) -> bool:
         """Replaces the instance with the saved one, if there is one."""
         if self.codec is None or self.saved is None:
             return False
         self.mode = ActorMethods(self.creation, self.codec.load(self.saved[0]))
+        self.keys.on_restored()
         return True
 
 
 class MethodCall(Call):
     def __init__(self, core: LocalCore, local_actor: LocalActor, task: TaskRecord, payload: bytes) -> None:
-        message: Any = task
         super().__init__(
             core,
             task,
             payload,
             Place(core, local_actor.needs, local_actor),
             local_actor.creation.environment,
-            lambda: local_actor.mode.method(message) if local_actor.mode is not None else _raise_exit,
+            partial(local_actor.method, task),
         )
         self.local_actor = local_actor
         self.own_name = f"{local_actor.creation.class_name}.{task.method}"

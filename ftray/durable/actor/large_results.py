@@ -6,7 +6,8 @@ A call never runs again, so its result must not be lost once the call is committ
 node before the commit, which has only its location. There it lasts as long as the caller, like a value in its memory.
 
 Any other result is part of the stored reply: that of a durable caller, which needs it again on any node; that of a
-repeated call, because an earlier incarnation may still store another value under its id; and one that finds no room.
+repeated call, because an earlier incarnation may still store another value under its id; that of a call with an
+idempotency key, which other callers may need; and one that finds no room.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ class LargeResults:
         reply = call.reply
         message = call.message
         assert isinstance(reply, Reply)
-        may_store = not (message.attempt or message.key or message.rerun) and self._callers.has_store(call.link)
+        needs_log = message.attempt or message.key or message.rerun or call.stored_key
+        may_store = not needs_log and self._callers.has_store(call.link)
         for index, value in large.items():
             if may_store and self._store(return_id(message.task_id, index), value, call.link.peer):
                 reply.stored[index] = call.link.peer.node_id, value.size

@@ -4,6 +4,7 @@ Role: shell around `durable/log/similarity.py`, under the runtime's lock unless 
 bytes are, or else their values: equal values have different pickles in two processes.
 
 Rules
+- A call with an idempotency key repeats the earlier call with that key, whatever its arguments, and no other.
 - A call whose references have the ids or origins of an earlier call's takes its key at once. With weaker evidence it
   stays *open* until it has to leave, so that a better match can come first. `remote` never waits for a result.
 - A call that leaves early is recorded with the values of its results. If some are stored, or are top-level arguments
@@ -34,6 +35,7 @@ from ftray.durable.log.similarity import Similarity, as_input, compare
 from ftray.exceptions import FtrayError
 from ftray.serialization.codec import deserialize_args
 from ftray.tasks.records import TaskRecord
+from ftray.wire.durable_calls import with_key
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
@@ -96,6 +98,9 @@ class CallMatcher:
 
     def match(self, task: TaskRecord, payload: bytes) -> None:
         """Gives a new call the key of the same earlier one, or notes those that it may turn out to repeat."""
+        if task.idempotency_key:
+            self._match_by_idempotency_key(task)
+            return
         input_ids = task.pinned_ids[:-1]  # not the handle
         call = _Call(task, payload, len(input_ids), self._origins.sources_of(input_ids))
         candidates = self._claim_or_list(call) if self._logic.earlier else []
@@ -104,6 +109,14 @@ class CallMatcher:
                 call.candidates = candidates
                 self.calls[task.task_id] = call
                 self._open[call.callee] += bool(candidates)
+
+    def _match_by_idempotency_key(self, task: TaskRecord) -> None:
+        method = with_key(task.method, task.idempotency_key)
+        with self._runtime.lock:
+            for key, early in self._logic.candidates(task.actor.actor_id, method, b""):
+                if early.num_returns == task.num_returns and self._logic.claim(key):
+                    task.key = key
+                    return
 
     def _claim_or_list(self, call: _Call) -> list[bytes]:
         with self._runtime.lock:
@@ -220,6 +233,9 @@ class CallMatcher:
 
     def describe(self, task: TaskRecord, payload: bytes) -> EarlyCall:
         name = task.function.own_name
+        if task.idempotency_key:
+            method = with_key(task.method, task.idempotency_key)
+            return EarlyCall(task.actor.actor_id, method, name, task.num_returns, b"", (), ())
         early = EarlyCall(task.actor.actor_id, task.method, name, task.num_returns, payload, _positions(task), ())
         if (call := self.calls.get(task.task_id)) is not None:
             # The key of an open call has not been used, so the next run must not prefer it to those of its candidates.

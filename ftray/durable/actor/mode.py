@@ -28,6 +28,7 @@ from typing import Any
 from ftray import system
 from ftray.durable.actor.callers import STALE, Callers
 from ftray.durable.actor.commits import Committer
+from ftray.durable.actor.keyed_calls import KeyedCalls
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call, OutcomePacker
 from ftray.durable.actor.resends import LOST_WITH_CALLER, AwaitedResends, unavailable
@@ -91,6 +92,7 @@ class DurableMode:
         outbox: Outbox,
         stager: Stager,
         resends: AwaitedResends,
+        keyed: KeyedCalls,
     ) -> None:
         self._runtime = runtime
         self._host = host
@@ -106,6 +108,7 @@ class DurableMode:
         self._commits = commits
         self._callers = callers
         self._resends = resends
+        self._keyed = keyed
         self._written = False
         """Whether a call of the batch may have changed the instance."""
         self._background_at_s = 0.0
@@ -246,7 +249,19 @@ class DurableMode:
             self._resume_blocked()
 
     def _on_repeated_call(self, call: Call, admission: Admission) -> None:
-        if admission is Admission.REPEAT_REPLY:
+        if admission is Admission.STAGE_FIRST:
+            self.stage()
+            if self._state.exit_code:
+                return
+            admission = self.calls.admit(call, call.link.peer.worker_id)
+        if admission is RUN:
+            self._run(call, False)
+        elif admission is Admission.REPEAT_KEYED_REPLY:
+            self._keyed.repeat(call)
+            self._exit_if_asked(call)
+            if len(self.calls.batch) >= BATCH_MAX or self.calls.batch_bytes > BATCH_BYTES_MAX:
+                self.stage()
+        elif admission is Admission.REPEAT_REPLY:
             self.stage()
             with self._runtime.lock:
                 self.calls.stage_duplicate(call)
@@ -314,7 +329,7 @@ class DurableMode:
         """Whether a read-only call needs nothing in the log. A durable caller must get the same reply each time."""
         if type(call.reply) is not bytes or len(self.calls.batch) > 1 or call.message.key or call.from_log:
             return False
-        return not (self._commits.registering or self._outbox.logic.uncommitted)
+        return not (call.stored_key or self._commits.registering or self._outbox.logic.uncommitted)
 
     def _answer_read(self, call: Call) -> None:
         receiver = self._receiver

@@ -203,6 +203,10 @@ class Origins:
 
     def _name_submission(self, run: _Run, item: _Submission) -> None:
         task = item.task
+        if task.idempotency_key:  # The callee and the key decide the result.
+            name = digest_of((self._names_of(item.pinned_ids[-1]).origin, task.idempotency_key))
+            _name(run, task.task_id, name, name)
+            return
         variant, has_ticket = self._variants.get(task.function.function_id, (b"", False))
         outline, nested_ids = _outline(item.payload, has_ticket)
         callee_ids = item.pinned_ids[-1:] if task.actor is not None else ()

@@ -29,6 +29,7 @@ from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import DEFERRED, ENDED
+from ftray.wire.durable_calls import with_key
 from ftray.wire.messages import PeerHello, Ref, encode
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef
@@ -282,7 +283,8 @@ class Outbox:
             if call.state is not SKIPPED:
                 new.append(call)
         for call in reversed(new):
-            begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
+            push = msgspec.structs.replace(call.message, method=with_key(call.message.method, call.idempotency_key))
+            begun.set(call.key, BegunCall(call.caller, encode(push), bytes(call.payload)))
 
     def on_withdrawn(self, call: Call) -> None:
         """Forgets a call that has left the batch without an effect. In the main thread, without the lock."""
@@ -417,8 +419,8 @@ class Outbox:
             "a method of the durable actor %s was cut off or rolled back after it had sent a call of %s%s, and has not "
             "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
             "for a result, or runs for more than %.0f s after such a call, must make the same calls in each attempt, "
-            "also those whose results it passes on. Take times and random numbers as arguments, or derive them from "
-            "get_call_id()",
+            "also those whose results it passes on. Take times and random numbers as arguments, or give the call an "
+            "idempotency_key that is derived from the arguments or from get_call_id()",
             self._class_name,
             calls[0].name,
             more,

@@ -111,6 +111,7 @@ class CallRunner:
                 is_logged = True
                 data = self._begin_logged_call(call, args, kwargs, has_refs)
             self._runtime.cluster_used = False
+            call.was_invoked = True
             request = self._invoke(call, method, args, kwargs)
         except ArgumentsPendingError:
             raise
@@ -305,3 +306,4 @@ def _clear_outcome(call: Call) -> None:
     call.refs = None
     call.digests = None
     call.large = None
+    call.was_invoked = False

@@ -12,6 +12,7 @@ from ftray import system
 from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.costs import CommitCosts
+from ftray.durable.actor.keyed_calls import KeyedCalls
 from ftray.durable.actor.large_results import LargeResults
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call
@@ -48,6 +49,7 @@ class Stager:
         references: LogReferences,
         outbox: Outbox,
         large: LargeResults,
+        keyed: KeyedCalls,
     ) -> None:
         self._runtime = runtime
         self._spec = spec
@@ -61,6 +63,7 @@ class Stager:
         self._references = references
         self._outbox = outbox
         self._large = large
+        self._keyed = keyed
         self._costs = CommitCosts(spec.class_name, spec.checkpoint_every)
         self._state_refs: list[Any] = []
         self.channels_changed = False
@@ -126,6 +129,8 @@ class Stager:
             refs = None
         if refs:
             references.add(refs)
+        has_keys = bool(self._calls.batch_keys)
+        keyed_with_refs = self._keyed.count_references() if has_keys else []
         if references.due:
             references.secure(outbox.logic.unfinished, outbox.review_soon)
         reply_refs: list[Any] = []
@@ -147,6 +152,8 @@ class Stager:
                 self._log.clear_blame(cleared)
             outbox.stage(plan)
             self._calls.stage()
+            if has_keys:
+                commits.release(self._keyed.on_staged(keyed_with_refs))
             commits.commit()
             if self._runtime.released:
                 self._runtime.process_releases()

@@ -13,6 +13,7 @@ from ftray import system
 from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
 from ftray.durable.actor.early_arguments import EarlyArguments
+from ftray.durable.actor.keyed_calls import SHARE_OF_STATE_BUDGET, KeyedCalls
 from ftray.durable.actor.large_results import LargeResults
 from ftray.durable.actor.mode import DurableMode
 from ftray.durable.actor.outbox import Outbox
@@ -26,6 +27,7 @@ from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import CONTENT_BYTES_MAX, Stager
 from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.call_table import CallTable
+from ftray.durable.log.keyed_replies import KEYS_DEFAULT, KeyedReplies
 from ftray.durable.log.records import DurableLog, Reply
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import STATE_LOST, FtrayError
@@ -90,7 +92,7 @@ def start_durable(
     renamed: dict[bytes, bytes] = {}
     codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX)
     packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
-    calls: CallTable[Call] = CallTable(log, read_only_methods(state.actor_class))
+    calls = _call_table(runtime, spec, log, state.actor_class)
     commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)
     runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
     callers = Callers(runtime, log, commits, liveness, gcs)
@@ -112,9 +114,12 @@ def start_durable(
         host.wake,
     )
     large = LargeResults(runtime, objects, raylet, callers)
-    stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large)
+    keyed = KeyedCalls(runtime, calls, references, name)
+    stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large, keyed)
     resends = AwaitedResends(runtime, spec, receiver, gcs, peers, calls, commits, outbox)
-    mode = DurableMode(runtime, host, spec, receiver, calls, packer, runner, commits, callers, outbox, stager, resends)
+    mode = DurableMode(
+        runtime, host, spec, receiver, calls, packer, runner, commits, callers, outbox, stager, resends, keyed
+    )
     outbox.kill_uncommitted_children()
     if not log.state:
         state.stateless = True
@@ -128,6 +133,7 @@ def start_durable(
     _adopt_replies(runtime, objects, log, commits)
     restorer = Restorer(runtime, objects, log, outbox, references, kept, functions, tasks, actors, groups, renamed)
     restorer.restore()
+    keyed.adopt(renaming_loader(objects, renamed))
     stager.adopt(runner.restore(log))
     if log.outgoing.items:  # the state must have the new ids of their results before they leave the log
         stager.save(snapshot=True)
@@ -136,6 +142,12 @@ def start_durable(
     serve_forecasts(peers, outbox, commits)
     system.sleep(max(0.0, unleased_s - system.monotonic()))
     return mode
+
+
+def _call_table(runtime: Runtime, spec: ActorCreation, log: DurableLog, cls: type) -> CallTable[Call]:
+    keyed_bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
+    keyed = KeyedReplies(log, spec.max_idempotency_keys or KEYS_DEFAULT, keyed_bytes_max)
+    return CallTable(log, read_only_methods(cls), keyed)
 
 
 def _read(runtime: Runtime, replicated: ReplicatedState, name: str) -> DurableLog:

@@ -33,6 +33,7 @@ def check_calls(table: CallTable[Any]) -> None:
         placed.add(call)
     _check_batch(table)
     _check_keys(table)
+    _check_idempotency_keys(table)
     if not table.is_committing and (waiting := table.committing or table.staged):
         _require(False, waiting[0], "waits for a commit, but none is in flight")
 
@@ -78,6 +79,14 @@ def _check_keys(table: CallTable[Any]) -> None:
             _require(key not in log.replies, call, "waits for a reply that is stored")
     for key in table.reply_refs.keys() - log.replies.keys():
         raise AssertionError(f"the reply to {key.hex()} is no longer stored, but its references are kept")
+
+
+def _check_idempotency_keys(table: CallTable[Any]) -> None:
+    for call in table.batch:
+        if call.stored_key and call.was_invoked and call.state is RAN:
+            first = table.log.keyed.items.get(call.stored_key)
+            _require(first is None or first.raised_by == call.key, call, "has run with a known idempotency key")
+            _require(table.batch_keys.get(call.stored_key) is call, call, "shares its idempotency key in its batch")
 
 
 def _require(condition: bool, call: IncomingCall, problem: str) -> None:

@@ -26,7 +26,8 @@ class CallState(enum.IntEnum):
     ROLLED_BACK = enum.auto()
     """The state after the call's batch could not be saved, so the instance was rebuilt without its effect."""
     SKIPPED = enum.auto()
-    """The call has no effect, and its reply is an error or a timeout. It is staged with the current batch."""
+    """The call has no effect, and is staged with the current batch. Its reply is an error, a timeout, or that of the
+    first call with its idempotency key."""
     AWAITING_RESEND = enum.auto()
     """The successor of a crashed durable caller asks for a reply that does not exist yet. The call must not run."""
     STAGED = enum.auto()
@@ -57,7 +58,7 @@ TRANSITIONS: Final[dict[CallState, dict[CallState, str]]] = {
         RUNNING: "no stored reply",
         STAGED: "duplicate of a call with a stored reply",
         AWAITING_RESEND: "from a durable caller's successor",
-        SKIPPED: "from another successor, or crashed too often",
+        SKIPPED: "known idempotency key, from another successor, or crashed too often",
     },
     RECOVERED: {RUNNING: "its turn", SKIPPED: "crashed too often"},
     RUNNING: {

@@ -7,6 +7,9 @@ A record stands for one delivery of a call. Deliveries of the same call have the
 take effect once: `admit` looks its key up, `stage` stores its reply under the key in the same change of the log as its
 effect, and `forget` drops that reply when no delivery can follow.
 
+Different calls may have the same *idempotency key*, which the user gives. `stage` also stores the reply of the first
+under that (`keyed_replies.py`), and `admit` skips the others.
+
 Threads: the actor's main thread moves calls until they are staged, and needs no lock for that unless a method says so.
 From then on, any thread moves them under the runtime's lock. Other threads may read `batch` under that lock.
 
@@ -17,6 +20,7 @@ authority); an index by task id (only a cancellation searches, and every call wo
 from __future__ import annotations
 
 import enum
+import sys
 from collections import deque
 from collections.abc import Container, Iterable
 from typing import Any, Generic, TypeVar
@@ -40,8 +44,10 @@ from ftray.durable.log.call_states import (
     TRANSITIONS,
     CallState,
 )
+from ftray.durable.log.keyed_replies import KeyedReplies, stored_key
 from ftray.durable.log.records import DurableLog, Reply, size_of
 from ftray.ids import NO_CALLER, CallerId, CallKey
+from ftray.wire.durable_calls import KEY_MARK, split_key, with_key
 from ftray.wire.messages import PushActorTask
 
 ALONE_FROM_ATTEMPT = 2
@@ -64,6 +70,11 @@ class IncomingCall(Struct, eq=False):
     reply: bytes | Reply = b""
     refs: list[Any] | None = None
     """The references in the reply."""
+    idempotency_key: str = ""
+    stored_key: bytes = b""
+    """The form of `idempotency_key` in the log."""
+    was_invoked: bool = False
+    """Whether the method was called. A call that fails before that, for its arguments, does not use up its key."""
 
 
 C = TypeVar("C", bound=IncomingCall)
@@ -76,6 +87,10 @@ class Admission(enum.Enum):
     RUN_ALONE = enum.auto()
     REPEAT_REPLY = enum.auto()
     """The call is a duplicate, and `admit` has given it the stored reply."""
+    REPEAT_KEYED_REPLY = enum.auto()
+    """The log has the call's idempotency key."""
+    STAGE_FIRST = enum.auto()
+    """A call of the batch has the same idempotency key, and may yet be rolled back. Stage it, and ask again."""
     AWAIT_RESEND = enum.auto()
     REFUSE = enum.auto()
     """The call may have had its effect, and the reply was dropped with its caller."""
@@ -106,15 +121,24 @@ def _move_all(calls: Iterable[IncomingCall], state: CallState) -> None:
         call.state = state
 
 
+def _take_idempotency_key(call: IncomingCall) -> None:
+    method, call.idempotency_key = split_key(call.message.method)
+    call.message.method = sys.intern(method)
+    call.stored_key = stored_key(call.idempotency_key)
+
+
 class CallTable(Generic[C]):
     """`read_only` has the names of the actor's read-only methods. The shells read the attributes, and change none."""
 
-    def __init__(self, log: DurableLog, read_only: Container[str]) -> None:
+    def __init__(self, log: DurableLog, read_only: Container[str], keyed: KeyedReplies | None = None) -> None:
         self.log = log
+        self.keyed = keyed or KeyedReplies(log)
         self.read_only = read_only
         self.recovered: deque[C] = deque()
         self.batch: list[C] = []
         """The calls that the next staging takes, RAN or SKIPPED, in order. A RUNNING call is the last."""
+        self.batch_keys: dict[bytes, C] = {}
+        """The calls of the batch whose replies the next staging stores under their idempotency keys."""
         self.batch_bytes = 0
         """An upper bound on the size of the batch's replies."""
         self.blocked: BlockedCalls[C] = BlockedCalls()
@@ -135,6 +159,8 @@ class CallTable(Generic[C]):
         call.key = key
         call.state = RECOVERED
         call.from_log = True
+        if KEY_MARK in call.message.method:
+            _take_idempotency_key(call)
         self.recovered.append(call)
 
     def adopt_reply_refs(self, reply_refs: dict[CallKey, list[Any]]) -> None:
@@ -145,12 +171,20 @@ class CallTable(Generic[C]):
         """Decides what becomes of a call that the process `sender` has delivered. The call stays ARRIVED."""
         message = call.message
         call.key = CallKey(message.key or message.task_id)
+        if KEY_MARK in message.method:
+            _take_idempotency_key(call)
         # A durable caller's key is the same from each of its incarnations, and from their successors.
         stored = self.log.reply(None if message.key else sender, call.key)
         if stored is not None:
             call.caller = sender
             call.reply = stored
             return Admission.REPEAT_REPLY
+        if call.stored_key:
+            if call.stored_key in self.batch_keys:
+                return Admission.STAGE_FIRST
+            first = self.log.keyed.items.get(call.stored_key)
+            if first is not None and not (first.raised_by == call.key and call.caller and not message.rerun):
+                return Admission.REPEAT_KEYED_REPLY
         # A successor repeats the calls of a crashed caller, on a channel that names no caller.
         if (message.rerun or (message.attempt and not call.caller)) and message.method not in self.read_only:
             return Admission.AWAIT_RESEND if message.key else Admission.REFUSE
@@ -186,6 +220,8 @@ class CallTable(Generic[C]):
         """Records that the running call has its reply. `large_bytes` is the size of the values that it leaves out."""
         _move(call, RAN)
         self.batch_bytes += size_of(call.reply) + large_bytes
+        if call.stored_key and call.was_invoked:
+            self.batch_keys[call.stored_key] = call
         if self.blocked.methods:
             self._unblock(call)
 
@@ -209,6 +245,8 @@ class CallTable(Generic[C]):
         elif call.state is not BLOCKED:
             raise IllegalMoveError(call, ENDED)
         call.state = ENDED
+        if call.stored_key:  # The same message may be admitted again.
+            call.message.method = with_key(call.message.method, call.idempotency_key)
         if self.blocked.methods:
             self._unblock(call)
 
@@ -230,6 +268,7 @@ class CallTable(Generic[C]):
         self.rolled_back.extendleft(reversed(undone))
         self.batch = [call for call in self.batch if call.state is SKIPPED]
         self.batch_bytes = sum(size_of(call.reply) for call in self.batch)
+        self.batch_keys.clear()
         return undone
 
     def _leave_queue(self, call: C, state: CallState) -> None:
@@ -257,6 +296,10 @@ class CallTable(Generic[C]):
                     self.reply_refs[call.key] = call.refs
                 if self.awaiting_resend:
                     self._stage_awaiting(call)
+        if self.batch_keys:
+            for key, call in self.batch_keys.items():
+                self.keyed.add(key, call.message.method, call.message.num_returns, call.reply, call.key)
+            self.batch_keys.clear()
         self.staged += self.batch
         self.batch = []
         self.batch_bytes = 0

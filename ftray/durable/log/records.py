@@ -2,10 +2,10 @@
 
 Role: pure. The content is the last pickled state, the calls that have run since (`checkpoint_every`), the replies that
 their callers may not have received, how often single calls were running in a crash, the actor's own calls
-(`outgoing_calls.py`), and a detached actor's saved values. A record is a *snapshot* of all that, or the *change* since
-the previous record. Any prefix of the records restores a content in which a call has had its effect if and only if it
-has a stored reply, or its caller will never send it again. Records only grow by trailing fields, which an earlier
-release ignores.
+(`outgoing_calls.py`), a detached actor's saved values, the replies under idempotency keys (`keyed_replies.py`), and the
+entries of the state's `DurableDict`s. A record is a *snapshot* of all that, or the *change* since the previous record.
+Any prefix of the records restores a content in which a call has had its effect if and only if it has a stored reply, or
+its caller will never send it again. Records only grow by trailing fields, which an earlier release ignores.
 
 A reply is stored under its call's key until the caller acknowledges it, reconnects without asking for it, or dies. So
 the size depends on the calls in flight, not on the calls made.
@@ -25,7 +25,10 @@ import msgspec
 from ftray.ids import CallerId, CallKey
 from ftray.wire.messages import Ref
 
-VERSION = 1
+VERSION = 2
+COMPATIBLE_VERSION = 1
+"""The format of a record without idempotency keys and entries. Earlier releases would lose both, so they must refuse
+other records."""
 LOG_BYTES_MIN = 256 << 10
 """Changes are appended until they exceed the content's own size by this much."""
 OVERHEAD_BYTES = 64
@@ -50,6 +53,19 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
     exits: bool = False
     stored: dict[int, tuple[bytes, int]] = {}
     """By index: the node and size of the values that are in the caller's store. They are empty in `values`."""
+
+
+class KeyedReply(msgspec.Struct, array_like=True, gc=False):
+    """The reply to the first call with an idempotency key."""
+
+    serial: int
+    """The key's position in the order of first use."""
+    method: str
+    num_returns: int
+    reply: bytes | Reply | None
+    """None if the reply was dropped to make room."""
+    raised_by: bytes = b""
+    """The call's `CallKey`, if the reply is an exception that the call may retry."""
 
 
 class LoggedCall(msgspec.Struct, array_like=True, gc=False):
@@ -172,7 +188,7 @@ Stored = tuple[CallerId, bytes | Reply]
 class Record(msgspec.Struct, array_like=True):
     """The stored format. A snapshot is the change from nothing. `forgotten` applies before `replies`."""
 
-    version: int = VERSION
+    version: int = COMPATIBLE_VERSION
     state: bytes | None = None
     """A pickled state, which replaces the state and the calls of earlier records."""
     calls: list[LoggedCall] = []
@@ -183,6 +199,8 @@ class Record(msgspec.Struct, array_like=True):
     tables: TableChanges | None = None
     epoch: int = 0
     """The log's new epoch. 0 leaves the epoch unchanged."""
+    keyed: dict[bytes, KeyedReply | None] | None = None
+    entries: dict[bytes, bytes | None] | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -244,6 +262,11 @@ def _encoded_size(item: OutgoingCall | EarlyCall) -> int:
     return len(_encode(item))
 
 
+def _size_of_keyed(keyed: KeyedReply) -> int:
+    reply = keyed.reply or b""
+    return 4 * len(keyed.method) + len(keyed.raised_by) + (len(reply) if type(reply) is bytes else size_of(reply))
+
+
 def _size_of_value(value: SavedValue) -> int:
     return len(value.data) + len(_encode((value.owner, value.endpoint, value.refs, value.former)))
 
@@ -269,6 +292,9 @@ class DurableLog:
         self.values: Table[SavedValue] = Table(self, _size_of_value)
         self.children: Table[bytes] = Table(self, len)
         """By id: the names of the actors that calls have created since the last staging."""
+        self.keyed: Table[KeyedReply] = Table(self, _size_of_keyed)
+        self.entries: Table[bytes] = Table(self, len)
+        """The pickled entries of the `DurableDict`s in `state`. They change only together with it."""
         self.calls_bytes = self.replies_bytes = self.tables_bytes = 0
         self.tables_changed = False
         self.epoch = 0
@@ -287,12 +313,12 @@ class DurableLog:
                 record = _decode(data)
             except msgspec.MsgspecError as error:
                 raise ValueError(f"it is damaged, or was written by a later release ({error})") from None
-            if record.version != VERSION:
-                raise ValueError(f"it has format {record.version}, and this release reads format {VERSION}")
+            if record.version not in (COMPATIBLE_VERSION, VERSION):
+                raise ValueError(f"it has format {record.version}, and this release reads up to {VERSION}")
             log._apply(record)
             log._appended_bytes = 0 if log._appended_bytes is None else log._appended_bytes + len(data)
         log._change = Record()
-        log._take_tables(False)
+        log._take_tables(Record(), False)
         return log
 
     def _apply(self, record: Record) -> None:
@@ -313,6 +339,8 @@ class DurableLog:
             self.begun.apply(tables.begun)
             self.values.apply(tables.values)
             self.children.apply(tables.children)
+        self.keyed.apply(record.keyed or {})
+        self.entries.apply(record.entries or {})
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
@@ -393,21 +421,25 @@ class DurableLog:
         if self._appended_bytes is not None and not mostly_new:
             change.suspects = self.suspects
             if self.tables_changed:
-                change.tables = self._take_tables(False)
+                self._take_tables(change, False)
             data = _encode(change)
             self._appended_bytes += len(data)
             if len(data) <= room_bytes and self._appended_bytes <= size + LOG_BYTES_MIN:
                 return data, False
         self._appended_bytes = 0
-        whole = Record(VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)
+        whole = Record(COMPATIBLE_VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)
         whole.epoch = self.epoch
         if self.tables_changed or self.tables_bytes:
-            whole.tables = self._take_tables(True)
+            self._take_tables(whole, True)
         return _encode(whole), True
 
-    def _take_tables(self, whole: bool) -> TableChanges:
+    def _take_tables(self, record: Record, whole: bool) -> None:
         self.tables_changed = False
-        return TableChanges(
+        record.keyed = self.keyed.take(whole)
+        record.entries = self.entries.take(whole)
+        if record.keyed or record.entries:
+            record.version = VERSION
+        record.tables = TableChanges(
             self.outgoing.take(whole),
             self.functions.take(whole),
             self.early.take(whole),

@@ -22,6 +22,7 @@ from ftray.lineage.table import Lineage, LineageEntry, Yielded
 from ftray.tasks.actor_calls import ActorCalls
 from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.tasks.records import FunctionInfo, Position, TaskRecord
+from ftray.wire.durable_calls import split_key, with_key
 from ftray.wire.placement import Where
 from ftray.wire.task_messages import TaskOptions
 
@@ -77,6 +78,7 @@ class PackedTask(msgspec.Struct, array_like=True):
     attempt: int
     last_attempt: int
     method: str
+    """The method and the idempotency key, as in `PushActorTask.method`."""
     legacy_ahead_max: int
     legacy_group: str
     unstarted: int = 0
@@ -100,7 +102,6 @@ RECORD_FIELDS = (
     "solo",
     "attempt",
     "last_attempt",
-    "method",
     "unstarted",
     "key",
     "slices",
@@ -170,6 +171,7 @@ def _pack_task(entry: LineageEntry) -> PackedTask:
         options=options,
         class_id=task.cls.family.class_id if task.actor is None else None,
         actor=None if task.actor is None else (task.actor.actor_id, task.actor.name),
+        method=with_key(task.method, task.idempotency_key),
         size=entry.size,
         needs=entry.needs,
         held=tuple(sorted(entry.held)),
@@ -230,4 +232,5 @@ def make_tasks(
             actor=actor(*each.actor) if each.actor is not None else None,
             **{name: getattr(each, name) for name in RECORD_FIELDS},
         )
+        task.method, task.idempotency_key = split_key(each.method)
         yield LineageEntry(each.task_id, task, each.size, each.needs, each.yielded, set(each.held))

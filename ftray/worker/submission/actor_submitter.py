@@ -27,6 +27,7 @@ from ftray.tasks.actor_calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, A
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.retries import is_retriable
 from ftray.tasks.states import TAKEN
+from ftray.wire.durable_calls import with_key
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (
@@ -239,7 +240,7 @@ class ActorSubmitter:
                 PushActorTask(
                     task_id,
                     calls.actor_id,
-                    task.method,
+                    with_key(task.method, task.idempotency_key) if task.idempotency_key else task.method,
                     task.num_returns,
                     0,
                     len(payload),

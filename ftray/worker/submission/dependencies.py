@@ -18,6 +18,7 @@ from ftray.tasks.policy import OwnerPolicy
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import WAITING
 from ftray.wire import values as kinds
+from ftray.wire.durable_calls import with_key
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.wire.metrics import RETRIES
@@ -207,7 +208,7 @@ class DependencyResolver:
             push = PushActorTask(
                 task.task_id,
                 task.actor.actor_id,
-                task.method,
+                with_key(task.method, task.idempotency_key),
                 task.num_returns,
                 task.attempt,
                 len(task.args),

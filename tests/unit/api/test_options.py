@@ -11,6 +11,7 @@ from ftray.api.calls.options import (
     ACTOR_OPTIONS,
     AHEAD_OPTIONS,
     DECLARED_METHOD_OPTIONS,
+    METHOD_OPTIONS,
     PLACING_OPTIONS,
     RESOURCE_OPTIONS,
     TASK_OPTIONS,
@@ -60,7 +61,7 @@ def pushed(options):
 
 
 def test_each_option_has_a_check():
-    known = TASK_OPTIONS | ACTOR_OPTIONS | DECLARED_METHOD_OPTIONS
+    known = TASK_OPTIONS | ACTOR_OPTIONS | METHOD_OPTIONS | DECLARED_METHOD_OPTIONS
     assert set(VALUE_CHECKS) == known - PLACING_OPTIONS - set(RESOURCE_OPTIONS)
 
 
