@@ -13,6 +13,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ftray.hash_seed import DEFAULT_SEED, SEED_MAX, SEED_VARIABLE, parse_seed
+
 PROTOCOL_VERSION = 2
 
 NODE_SETTINGS = {
@@ -98,6 +100,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Warm workers beyond the number of CPUs, so that a killed one is replaced at once."""
     idle_worker_kill_ms: int = 10_000
     """Idle workers beyond the warm pool exit after this time."""
+    hash_seed: int = DEFAULT_SEED
+    """The seed with which all workers hash strings. `PYTHONHASHSEED` sets it too. -1 gives each node a random one."""
     preload_libraries: int = 1
     """0: every worker imports its libraries itself."""
     preload_servers_max: int = 4
@@ -283,7 +287,7 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
 
 
 def _values_of_variables(environ: Mapping[str, str]) -> dict[str, object]:
-    values: dict[str, object] = {}
+    values: dict[str, object] = {"hash_seed": parse_seed(environ.get(SEED_VARIABLE), DEFAULT_SEED)}
     for field in _FIELDS:
         raw = environ.get("FTRAY_" + field.name.upper())
         if raw is not None:
@@ -297,11 +301,13 @@ def _values_of_variables(environ: Mapping[str, str]) -> dict[str, object]:
 def _check_ranges(config: Config) -> None:
     for field in _FIELDS:
         value = getattr(config, field.name)
-        lowest = -1 if field.name in _MAY_BE_UNLIMITED else 0
+        lowest = -1 if field.name in (*_MAY_BE_UNLIMITED, "hash_seed") else 0
         if not value >= lowest:  # also rejects NaN
             raise ValueError(f"{field.name} must be at least {lowest}, not {value}")
         if not value and field.name in _POSITIVE:
             raise ValueError(f"{field.name} must be above 0")
+    if config.hash_seed > SEED_MAX:
+        raise ValueError(f"hash_seed must be at most {SEED_MAX}, not {config.hash_seed}")
     if config.memory_limit_bytes and config.memory_limit_bytes < MEMORY_LIMIT_BYTES_MIN:
         raise ValueError(
             f"memory_limit_bytes is {config.memory_limit_bytes:,}: with less than {MEMORY_LIMIT_BYTES_MIN:,} (256 MiB) "

@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any
 
 from ftray.exceptions import RuntimeEnvSetupError, UsageTypeError, did_you_mean
+from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE, parse_seed
 from ftray.ids import content_hash
 from ftray.requirements import HIDDEN, SECRET_NAME, TOOLS, VARIABLE, hide_credentials, normal_form, variables_in
 
@@ -368,6 +369,8 @@ def _variables(value: Any) -> dict[str, str]:
             (name + text).encode("utf-8", "surrogateescape")
         except UnicodeEncodeError:
             raise ValueError(f"env_vars: {name!r} is {text!r}, which cannot be encoded for the environment") from None
+        if name == SEED_VARIABLE and not VARIABLE.search(text):  # The node checks a value that it expands.
+            parse_seed(text, DEFAULT_SEED)
     return dict(value)
 
 

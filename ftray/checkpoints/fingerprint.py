@@ -169,6 +169,8 @@ class Fingerprinter:
         self.strings = self.sources.strings
         self.names: set[str] = set()
         """The strings and the names in the user's code."""
+        self.calls_hash = False
+        """Whether the user's code uses the built-in `hash`, other than in a `__hash__` method."""
         self.parts: dict[str, bytes] = {}
         """The hashes of the variables that it uses, each before those that lead to it."""
         self.roots: dict[tuple[str, ...], bool] = {}
@@ -309,6 +311,7 @@ class Fingerprinter:
         named = [name for text in sorted(summary.strings) for name in _IN_QUERY.findall(text)] if hidden else []
         for use in (*summary.globals, *(Use((name,), False) for name in named)):
             if (name := use.chain[0]) not in variables:
+                self.calls_hash |= name == "hash" and user != "__hash__"
                 parts.append(self._whole_module(module) if name in _DYNAMIC else b"builtin")
                 continue
             value = variables[name]

@@ -64,6 +64,8 @@ class Profile(NamedTuple):
     """The encoded `WorkerAssigned` from which a worker derives all its variables and its working directory."""
     named: tuple[str, ...] = ()
     """The modules in the runtime environment's `preload`."""
+    hash_seed: int | None = None
+    """The hash seed of `python`, if it is not the cluster's."""
 
 
 class Work(NamedTuple):

@@ -196,6 +196,7 @@ class Joiner:
             raise SpecError("the head does not say which cluster it is: is it another version of ftray?")
         cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
         settings.pop("spill_free_percent", None)  # It suits a head's disk, and could prevent all spilling here.
+        settings.setdefault("hash_seed", self._reactor.config.hash_seed)  # Clusters of 0.2.0 have stored none.
         config = config_from({}, {**settings_of_cluster(settings), **self._spec.config})
         with self._services.locked():
             self._info.cluster_id = self._reactor.cluster_id = cluster_id

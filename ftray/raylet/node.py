@@ -287,7 +287,7 @@ class Node:
     async def _main(self, on_ready: Callable[[], None], on_failed: Callable[[Exception], None]) -> None:
         async with self._services.running():
             try:
-                self.warning = await self._joiner.join(self.raylet.leases.dispatch_soon)
+                self.warning = await self._joiner.join(self._start_workers)
                 if self._tls_dir:
                     self._watch_certificates()
                 if self.autoscaler is not None and self.spec.autoscaling is not None:
@@ -304,6 +304,11 @@ class Node:
             with self._services.locked():
                 self.raylet.flush()
             await self._shutdown.run()
+
+    def _start_workers(self) -> None:
+        """Starts the first workers, once the cluster's settings are known."""
+        self.raylet.processes.forker.adopt_hash_seed(self.reactor.config.hash_seed)
+        self.raylet.leases.dispatch_soon()
 
     def _watch_certificates(self) -> None:
         """Warns of a near expiry: the user who starts the node, and later the log."""

@@ -16,6 +16,7 @@ import subprocess
 import msgspec
 
 from ftray.exceptions import FtrayError
+from ftray.hash_seed import SEED_VARIABLE
 from ftray.session.launcher import python_command
 from ftray.session.own_address import ANYWHERE, LOOPBACK, default_route_address, is_loopback, listen_address
 from ftray.wire.endpoints import family_of, tcp_endpoint
@@ -97,8 +98,9 @@ class DashboardProcess:
                     stdout=log,
                     stderr=log,
                     pass_fds=[listener.fileno()],
-                    # One heap for all threads keeps the process's memory flat.
-                    env={"MALLOC_ARENA_MAX": "1", **os.environ},
+                    # One heap for all threads keeps the process's memory flat. With a known hash seed, the keys of a
+                    # request could be chosen to collide.
+                    env={"MALLOC_ARENA_MAX": "1", **os.environ, SEED_VARIABLE: "random"},
                 )
         except BaseException:
             self.lifeline.close()

@@ -18,6 +18,8 @@ import signal
 import subprocess
 import sys
 
+from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
@@ -71,7 +73,7 @@ class NodeProcess:
         try:
             self.process = subprocess.Popen(
                 python_command("ftray.raylet.main"),
-                env={name: value for name, value in os.environ.items() if name not in JOB_VARIABLES},
+                env=_node_variables(),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -193,6 +195,12 @@ class NodeProcess:
             self.stderr_tail = words.decode("utf-8", "replace").strip()
             os.close(self._errors)
             self._errors = -1
+
+
+def _node_variables() -> dict[str, str]:
+    variables = {name: value for name, value in os.environ.items() if name not in JOB_VARIABLES}
+    variables[SEED_VARIABLE] = variables.get(SEED_VARIABLE) or str(DEFAULT_SEED)
+    return variables
 
 
 def _memory_file() -> int:

@@ -214,7 +214,7 @@ def servers(folder):
                 code = f"__import__('runpy').run_path({__file__!r})['serve']({kind!r}, {listener.fileno()})()"
                 server = Popen(
                     [sys.executable, *(["-P"] if kind == "node" else []), "-c", code],
-                    env=environ,
+                    env={"PYTHONHASHSEED": "0", **environ} if kind == "node" else environ,  # as from the launcher
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
                     pass_fds=[listener.fileno()],

@@ -53,7 +53,7 @@ class NodeProcess:
 
     def __init__(self, **spec: Any) -> None:
         self.root = tempfile.mkdtemp(prefix="ft-", dir="/tmp")  # short, because paths of sockets must be
-        environ = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}"}
+        environ = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}"}
         self.process = subprocess.Popen(
             [sys.executable, "-m", "ftray.raylet.main"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, start_new_session=True,

@@ -17,6 +17,7 @@ from ftray.checkpoints.fingerprint import Fingerprinter, UnstableError, combine
 from ftray.checkpoints.first_keys import FirstFingerprinter
 from ftray.checkpoints.tally import NOT_STORED, Profile, profile_record, why_missing
 from ftray.checkpoints.versions import VersionedFingerprinter, inputs_of
+from ftray.hash_seed import SEED_VARIABLE, format_seed
 from ftray.runtime_env import decode
 from ftray.worker.core import Core
 
@@ -72,8 +73,10 @@ class Code:
             self._parts = {"checkpoint_version": combine(ascii(version).encode()), "its closure": self.digest}
         self.classes = hasher.classes
         self._strings = hasher.strings
+        self._cluster_seed = core.runtime.config.hash_seed if hasher.calls_hash else None
+        """The cluster's hash seed, if the results may depend on it."""
         self._first: tuple[bytes, set[str], bool] | None = None
-        if version is None and profile is not None and profile.unverified:
+        if version is None and profile is not None and profile.unverified and not hasher.calls_hash:
             with suppress(UnstableError):
                 hasher = first_hasher(None)
                 self._first = hasher.digest(function), hasher.strings, hasher.sources.incomplete
@@ -82,6 +85,8 @@ class Code:
         """In a packed runtime environment: its key, and that of the first release if it has such records."""
         if self._version is None:
             counted = _environment_part(environment, inherited, self._strings)
+            if self._cluster_seed is not None:
+                counted.append(decode(environment).env_vars().get(SEED_VARIABLE) or format_seed(self._cluster_seed))
             key = self._key(self.digest, (sys.version_info[:2], self._name, self._count, counted, "with evidence"))
         else:
             before = decode(inherited).env_vars().items()

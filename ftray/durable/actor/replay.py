@@ -18,6 +18,7 @@ from pickle import PickleBuffer
 from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
 
+from ftray.durable.pickling.background import is_asyncio_primitive
 from ftray.serialization.libraries import reduce_by_content
 from ftray.worker.objects.refs import ObjectRef
 
@@ -72,13 +73,21 @@ def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]], with_clos
     if kind is ObjectRef:  # reducing it would pin its object
         return [value.binary()]
     try:
-        reduced = reduce_by_content(value, 5)
+        reduced = _reduce(value)
         if not isinstance(reduced, str):
             _, args, state, items, pairs = (*reduced, None, None, None)[:5]
             reduced = args, state, list(items or ()), dict(pairs or ())
     except Exception:
         return []
     return [_digest(reduced, seen, with_closures)]
+
+
+def _reduce(value: Any) -> Any:
+    if is_asyncio_primitive(type(value)):
+        from ftray.durable.pickling.asyncio_primitives import without_tasks
+
+        return without_tasks(value)
+    return reduce_by_content(value, 5)
 
 
 def _traits_of(function: FunctionType) -> list[object]:

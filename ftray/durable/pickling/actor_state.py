@@ -22,6 +22,7 @@ from typing import Any
 
 from ftray.durable.pickling import sentinels
 from ftray.durable.pickling.audit import Audit
+from ftray.durable.pickling.set_layouts import restore_layout
 from ftray.durable.pickling.state_pickler import StatePickler, StateTooLargeError
 from ftray.durable.pickling.variables import Reach
 from ftray.exceptions import FtrayError, SerializationError
@@ -34,6 +35,8 @@ from ftray.serialization.reductions import PROTOCOL
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"
 """The prefix of a pickle of just `__dict__`, which is five times as fast for an instance that has only numbers."""
+_SET_LAYOUTS = b"set layouts"
+"""The prefix of a second pickle (`set_layouts.py`), which an earlier release ignores."""
 _WARNED = b"warned"
 """The suffix after the checksums of the warnings that were given. They follow the pickle, so that no restart repeats a
 warning."""
@@ -78,9 +81,17 @@ def _reported_in(data: bytes) -> set[int]:
 
 class _StateUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, cls: type, find: Callable[[str, str], Any] | None) -> None:
-        super().__init__(BytesIO(data))
+        self._file = BytesIO(data)
+        super().__init__(self._file)
         self._cls = cls
         self._find = find
+
+    def load_state(self) -> Any:
+        instance = self.load()
+        if self._file.read(len(_SET_LAYOUTS)) == _SET_LAYOUTS:
+            for layout in self.load():
+                restore_layout(*layout)
+        return instance
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (actor_class.__module__, actor_class.__name__):
@@ -92,8 +103,10 @@ class _StateUnpickler(pickle.Unpickler):
 class StateCodec:
     """Pickles and loads the instances of one class, in one thread at a time."""
 
-    def __init__(self, cls: type, bytes_max: int, warns: bool = True) -> None:
-        """Create the codec before the actor's constructor runs. `warns`: it logs what a restart would lose."""
+    def __init__(self, cls: type, bytes_max: int, warns: bool = True, replays: bool = False) -> None:
+        """Create the codec before the actor's constructor runs. `warns`: it logs what a restart would lose.
+        `replays`: calls are replayed on a loaded state, so its sets must keep their order."""
+        self._replays = replays
         self._cls = cls
         self._bytes_max = bytes_max
         self._warns = warns
@@ -119,8 +132,11 @@ class StateCodec:
         outer = context.refs
         try:
             parts, refs = pickler.dump_state(instance, self._bytes_max)
+            after = audit.counts() if audit is not None and before else before
+            if self._replays and (layouts := pickler.dump_set_layouts(parts)):
+                parts += [_SET_LAYOUTS, *layouts]
             if audit is not None:
-                audit.check(instance, before, before and audit.counts(), pickler.losses)
+                audit.check(instance, before, after, pickler.losses)
             if self._reported:
                 parts.append(self._trailer())
             return b"".join(parts), refs
@@ -154,7 +170,7 @@ class StateCodec:
             outer = sentinels.loading.set((self._cls, {}))
             try:
                 with loading_refs(on_ref):
-                    instance = _StateUnpickler(data, self._cls, find).load()
+                    instance = _StateUnpickler(data, self._cls, find).load_state()
             finally:
                 sentinels.loading.reset(outer)
         self._reported |= _reported_in(data)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ftray.durable.pickling.variables import UserCode, functions_in, is_library_file
@@ -29,16 +29,24 @@ def threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
             yield thread, name
 
 
+def is_asyncio_primitive(kind: type) -> bool:
+    """Whether the class is one of asyncio's locks, queues or the like, or a subclass. It does not import asyncio."""
+    mixins = sys.modules.get("asyncio.mixins")
+    return mixins is not None and issubclass(kind, getattr(mixins, "_LoopBoundMixin", ()))
+
+
+def all_tasks() -> Iterable[Any]:
+    """Returns the unfinished tasks on this thread's asyncio loop."""
+    asyncio = sys.modules.get("asyncio")
+    try:
+        return () if asyncio is None else asyncio.all_tasks(asyncio.get_event_loop())
+    except RuntimeError:
+        return ()
+
+
 def tasks() -> Iterator[tuple[Any, str]]:
     """Yields each of the user's unfinished tasks on this thread's asyncio loop, and the name of what it runs."""
-    asyncio = sys.modules.get("asyncio")
-    if asyncio is None:
-        return
-    try:
-        loop = asyncio.get_event_loop()
-    except RuntimeError:
-        return
-    for task in asyncio.all_tasks(loop):
+    for task in all_tasks():
         code = getattr(task.get_coro(), "cr_code", None)
         if code is not None and not is_library_file(code.co_filename):
             yield task, code.co_qualname

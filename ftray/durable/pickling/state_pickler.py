@@ -14,15 +14,17 @@ import gc
 import operator
 import pickle
 import sys
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from importlib import import_module
 from io import BytesIO
 from types import CellType, FunctionType, MappingProxyType, ModuleType
 from typing import Any
 
+from ftray.durable.pickling.background import is_asyncio_primitive
 from ftray.durable.pickling.memory_table import TABLE, Loss, MemoryTable
 from ftray.durable.pickling.sentinels import Sentinels
+from ftray.durable.pickling.set_layouts import layouts_in
 from ftray.exceptions import SerializationError
 from ftray.serialization.libraries import data_classes
 from ftray.serialization.pickler import ValuePickler, context
@@ -31,6 +33,7 @@ from ftray.serialization.reductions import PROTOCOL, Call
 Reducer = Callable[[Any], Any]
 
 _STORE = pickle.MEMOIZE + pickle.POP
+_NEW_SET = pickle.EMPTY_SET + pickle.MEMOIZE
 _NO_TABLE = pickle.NONE + _STORE
 _TABLE_START = pickle.GLOBAL + b"pickle\nloads\n" + pickle.BINBYTES8
 _TABLE_END = pickle.TUPLE1 + pickle.REDUCE + _STORE
@@ -107,6 +110,7 @@ class StatePickler(ValuePickler):
         self._reducers: dict[type, Reducer | None] = {Call: None}
         """The reducer of each type. None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
+        self._task_holds: Counter[int] | None = None
         self._extras = True
         self._has_extras = False
 
@@ -159,12 +163,30 @@ class StatePickler(ValuePickler):
         size = (room_bytes - sink.room_bytes).to_bytes(8, "little")
         return [self._start, _TABLE_START, size, *sink.parts, _TABLE_END, *state], list(refs)
 
+    def dump_set_layouts(self, state: list[Any]) -> list[Any]:
+        """Returns the parts of a second pickle, which continues the memo of the state's. It has no parts if the state
+        has no sets, or no room for their layouts."""
+        sink = self._sink
+        if not any(type(part) is bytes and _NEW_SET in part for part in state):
+            return []
+        layouts = layouts_in(self)
+        sink.parts = []
+        try:
+            if layouts:
+                self.dump(layouts)
+        except StateTooLargeError:
+            text = "has another order after a restart, because the state is too large to save that"
+            self.losses.append(Loss(layouts[0][0], f"{text}. Do not depend on it with checkpoint_every."))
+            return []
+        return sink.parts
+
     def release(self) -> None:
         """Drops all references to the state."""
         self._sink.parts.clear()
         self.memo = self._first_memo  # `clear_memo` keeps the table at the largest size it ever had
         self.globals_ref.clear()
         self._cells.clear()
+        self._task_holds = None
         self._table.clear()
 
     def _keeps_extra(self, value: Any, what: str) -> bool:
@@ -192,6 +214,8 @@ class StatePickler(ValuePickler):
             return self._reduce_anchor
         self._data_classes = data_classes()
         if kind not in self.dispatch_table and not issubclass(kind, type):
+            if is_asyncio_primitive(kind):
+                return self._reduce_asyncio_primitive
             if reducer := self._library_reducer(kind):
                 return reducer
             self._sentinels.learn(kind)
@@ -249,6 +273,13 @@ class StatePickler(ValuePickler):
     def _reduce_empty(self, obj: Any) -> Any:
         reduced = self._sentinels.reduce(obj)
         return self._reduce_as_value(obj) if reduced is NotImplemented and callable(obj) else reduced
+
+    def _reduce_asyncio_primitive(self, primitive: Any) -> Any:
+        from ftray.durable.pickling import asyncio_primitives, task_holds  # asyncio is slow to import
+
+        if self._task_holds is None:
+            self._task_holds = task_holds.holds_of_tasks()
+        return asyncio_primitives.without_tasks(primitive, self._task_holds[id(primitive)])
 
     def _reduce_memoryview(self, view: memoryview) -> Any:
         reduced = self._table.reduce_memoryview(view)

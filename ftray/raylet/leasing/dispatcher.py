@@ -94,7 +94,9 @@ class Dispatcher:
             server_id = self._leases.preloading.server_for(request.preload)
             worker_id = self._reactor.draw(WORKER_ID_BYTES)
             pool.launched(worker_id, request, now_ms)
-            if not self._processes.fork(worker_id, python=request.python, server_id=server_id):
+            if not self._processes.fork(
+                worker_id, python=request.python, server_id=server_id, hash_seed=request.hash_seed
+            ):
                 return
 
     def _report_infeasible(self) -> None:

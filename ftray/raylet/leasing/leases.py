@@ -382,7 +382,9 @@ class Leases:
     ) -> None:
         key = pool_key(use.environment, gpus, use.num_cpus) + self._devices_key(lease_id)
         python = use.environment.python if use.environment is not None else ""
-        self.pool.request(token, use.job_id, use.is_actor, key, excluded, python, *self.preloading.choose(use))
+        hash_seed = use.environment.hash_seed if use.environment is not None else None
+        preload, barred = self.preloading.choose(use)
+        self.pool.request(token, use.job_id, use.is_actor, key, excluded, python, preload, barred, hash_seed)
 
     def has_devices(self, lease_id: int, gpus: tuple[int, ...]) -> bool:
         return bool(gpus or self._devices_key(lease_id))

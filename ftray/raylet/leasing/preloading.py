@@ -302,7 +302,7 @@ class Preloading:
         recent = [(key, each) for key, each in self._recent.items() if self._is_running(key[0])]
         self._recent = dict(recent[-SPARES_MAX:])
         spares = {
-            key: Request(None, key[0], False, key[1], (), profile.python, use._replace(code="", is_actor=False))
+            key: _request_for_spare(*key, use, profile)
             for key, (use, profile) in self._recent.items()
             if self._reactor.config.idle_workers_extra and self._planner.keeps_spare(profile, use.work)
         }
@@ -328,8 +328,9 @@ class Preloading:
                 return None
             assigned.environment = environment.resolved
         python = environment.python if environment is not None else ""
+        hash_seed = environment.hash_seed if environment is not None else None
         paths = tuple(filter(is_installed, job.sys_path)) if job is not None else ()
-        profile = Profile(python, paths, fork_messages.encode(assigned), use.work.named)
+        profile = Profile(python, paths, fork_messages.encode(assigned), use.work.named, hash_seed)
         return profile if is_text(python) and len(fork_messages.encode(profile)) <= PROFILE_BYTES_MAX else None
 
     def _limit_bytes(self) -> int:
@@ -348,6 +349,11 @@ class Preloading:
                 if not left:
                     return False
         return True
+
+
+def _request_for_spare(job_id: bytes, environment: str, use: Use, profile: Profile) -> Request:
+    preload = use._replace(code="", is_actor=False)
+    return Request(None, job_id, False, environment, (), profile.python, preload, hash_seed=profile.hash_seed)
 
 
 def _known(modules: tuple[str, ...]) -> list[str]:

@@ -17,6 +17,7 @@ import functools
 import json
 import logging
 import os
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
@@ -24,13 +25,15 @@ from typing import Any, TypeVar, cast
 import msgspec
 import trio
 
+from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
+from ftray.hash_seed import SEED_VARIABLE, parse_seed
 from ftray.raylet.base.services import Services
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, installation_key, run_installer
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
-from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, key_of, redacted
+from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, expand, key_of, redacted
 from ftray.session.folders import remove_tree
 from ftray.wire.reactor import Reactor, Timer
 
@@ -101,10 +104,17 @@ class Environment:
 
     __slots__ = (
         "creation_ms", "deaths", "env", "error", "users", "installation", "key", "packages", "parts", "preparing",
-        "python", "resolved", "text", "timeout_ms", "timeouts_ms",
+        "python", "resolved", "text", "timeout_ms", "timeouts_ms", "hash_seed",
     )  # fmt: skip
 
-    def __init__(self, key: str, env: RuntimeEnv, packages: list[Package], installation: Installation | None) -> None:
+    def __init__(
+        self,
+        key: str,
+        env: RuntimeEnv,
+        packages: list[Package],
+        installation: Installation | None,
+        hash_seed: int | None,
+    ) -> None:
         self.key = key
         self.env = env
         self.text = encode(env)
@@ -117,8 +127,10 @@ class Environment:
         self.parts: list[Part] = [*packages, installation] if installation else [*packages]
         self.resolved = ""
         """The form sent to workers; empty until ready."""
-        self.python = ""
-        """The interpreter of its installation, once ready."""
+        self.hash_seed = hash_seed
+        """The hash seed of its workers, if it is not the cluster's."""
+        self.python = "" if hash_seed is None else sys.executable
+        """The interpreter that its workers execute, once it is ready. Empty if they are only forked."""
         self.users = 0
         self.deaths = 0
         """Consecutive workers that died while applying it."""
@@ -215,13 +227,20 @@ class Environments:
             for field, value in (("working_dir", env.get("working_dir")), *modules):
                 if value is not None and (not isinstance(value, str) or PACKAGE_URI.fullmatch(value) is None):
                     raise ValueError(f"{field} {value!r} of the runtime environment is not packed")
+            hash_seed = self._own_hash_seed(env)
             installation = self._cached(Installation(*installation_key(env))) if env.installer else None
             packages = [self._cached(Package(uri, self.root)) for uri in dict.fromkeys(env.uris)]
-            environment = self.by_key[key] = Environment(key, env, packages, installation)
+            environment = self.by_key[key] = Environment(key, env, packages, installation, hash_seed)
         self._by_text[text] = environment
         environment.timeouts_ms[text] = env.setup_timeout_s * 1000.0
         environment.timeout_ms = max(environment.timeouts_ms.values())
         return environment
+
+    def _own_hash_seed(self, env: RuntimeEnv) -> int | None:
+        """Returns the environment's hash seed if it needs new interpreters. Raises ValueError."""
+        of_cluster = self._reactor.config.hash_seed
+        seed = parse_seed(expand(env.env_vars(), os.environ).get(SEED_VARIABLE), of_cluster)
+        return seed if seed != of_cluster and system.owns_interpreter else None
 
     def _cached(self, part: P) -> P:
         """The known part of this name, or else this one."""

@@ -1,7 +1,7 @@
 """The fork server's client: starts it, sends requests, receives reports, and restarts it.
 
 Role: shell. The first fork server is forked before the node has threads. If it dies, its workers die too, and a
-replacement is executed, which costs one interpreter start.
+replacement is executed, which costs one interpreter start. It is also replaced if it lacks the cluster's hash seed.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import trio
 
 from ftray import system
 from ftray.backoff import Backoff
+from ftray.hash_seed import RANDOM_SEED, SEED_VARIABLE, format_seed, parse_seed
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
 from ftray.raylet.workers.fork_messages import MESSAGE_BYTES_MAX, Report, Request, decode_report, encode
@@ -143,6 +144,15 @@ class ForkClient:
     def pid(self) -> int:
         return self._process.pid
 
+    def adopt_hash_seed(self, seed: int) -> None:
+        """Replaces the fork server unless it has this seed. Call it before the node takes work."""
+        if not system.owns_interpreter:
+            return
+        inherited = None if sys.flags.ignore_environment else os.environ.get(SEED_VARIABLE)
+        os.environ[SEED_VARIABLE] = format_seed(seed)
+        if self.running and parse_seed(inherited, RANDOM_SEED) != seed:
+            self._replace()
+
     def _watch(self) -> None:
         sock = self._process.sock
         sock.setblocking(False)
@@ -196,14 +206,19 @@ class ForkClient:
             self._on_report(decode_report(data))
 
     def _on_end_of_file(self) -> None:
+        how = self._replace()
+        log.error("the fork server %d %s; all workers died with it", self.pid, how)
+
+    def _replace(self) -> str:
+        """Ends the fork server with its workers, and begins to start another. Returns how it has ended."""
         self.running = False
         self._reactor.unwatch(self._process.sock.fileno())
         self._process.sock.close()
         self._drop_queue()
         how = self._wait()
-        log.error("the fork server %d %s; all workers died with it", self.pid, how)
         self._services.start(self._restart)
         self._on_lost(how)
+        return how
 
     async def _restart(self) -> None:
         pause_s = RESTART_S.pause(self._restarts) if self._restarts else 0

@@ -29,6 +29,8 @@ class Fork(msgspec.Struct, array_like=True, tag=1):
     """The interpreter that the worker executes after the fork, if any."""
     server_id: int = 0
     """The library server that should fork it. If that cannot, the fork server does."""
+    hash_seed: int | None = None
+    """The hash seed of `python`, if it is not the cluster's."""
 
 
 class Kill(msgspec.Struct, array_like=True, tag=2):
@@ -74,6 +76,7 @@ class Load(msgspec.Struct, array_like=True, tag=8):
     paths: tuple[str, ...] = ()
     assignment: bytes = b""
     named: tuple[str, ...] = ()
+    hash_seed: int | None = None
 
 
 class StopServer(msgspec.Struct, array_like=True, tag=9):

@@ -229,7 +229,9 @@ class LibraryServers:
 
             if first.python:
                 start = encode(ServerStart(first, sock.fileno(), program.entry, program.start_type, program.kept_fds))
-                other_python.execute(first.python, f"{SERVER}:main", f"{SERVER}:ServerStart", start, flags_fd, kept_fds)
+                other_python.execute(
+                    first.python, first.hash_seed, f"{SERVER}:main", f"{SERVER}:ServerStart", start, flags_fd, kept_fds
+                )
             serve(sock, program, first)
         except BaseException:
             traceback.print_exc()

@@ -1,4 +1,4 @@
-"""Restarts a forked worker in the interpreter of a virtual environment.
+"""Restarts a forked worker in a new interpreter: that of a virtual environment, or one with another hash seed.
 
 Role: shell. `execute` runs in the fork server's child, and `main` in the same process after `exec`. The process keeps
 its pid, group, output and parent-death signal, so the fork server treats it like any worker.
@@ -18,12 +18,19 @@ from typing import NoReturn
 import msgspec
 
 from ftray import system
+from ftray.hash_seed import SEED_VARIABLE, format_seed
 from ftray.store.arena import memory_file
 from ftray.wire.termination import attach_termination_flags
 
 
 def execute(
-    python: str, entry: str, start_type: str, start: bytes, flags_fd: int, kept_fds: tuple[int, ...]
+    python: str,
+    hash_seed: int | None,
+    entry: str,
+    start_type: str,
+    start: bytes,
+    flags_fd: int,
+    kept_fds: tuple[int, ...],
 ) -> NoReturn:
     """`start` holds the cluster's token, so it is passed in a file. Raises OSError."""
     start_fd = memory_file("ftray-worker-start")
@@ -31,7 +38,11 @@ def execute(
     fds = (start_fd, flags_fd, *kept_fds)
     for fd in fds:
         os.set_inheritable(fd, True)
+    if hash_seed is not None:
+        os.environ[SEED_VARIABLE] = format_seed(hash_seed)
     code = f"from {__name__} import main; main()"
+    if python == sys.executable:  # The node may have found ftray through its launcher's path.
+        code = f"import sys; sys.path[:] = {sys.path!r}; {code}"
     os.execv(python, [python, "-P", "-c", code, entry, start_type, *map(str, fds)])
 
 

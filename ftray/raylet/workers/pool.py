@@ -18,7 +18,7 @@ Rules:
 - A KEEPING worker takes no more work, and exits by itself when its objects are released.
 - The pool keeps one warm worker per CPU, and always `extra` fresh ones (without a job), so a killed worker is replaced
   at once. Further requests fork as many as they need.
-- A request for another interpreter (a `pip` or `uv` environment) cannot use a fresh worker. One is *launched* for it,
+- A request for another interpreter (`pip`, `uv` or a hash seed) cannot use a fresh worker. One is *launched* for it,
   bound to its job and environment from the start. If such workers die, the environment is blamed, not the node.
 - So is one for a request that prefers preloaded libraries. A task takes any idle worker of its job first, and an actor
   only one that has libraries. If such a worker dies, the waiting requests take ordinary ones.
@@ -114,6 +114,8 @@ class Request(NamedTuple):
     """If set, a new worker for it comes from a library server. The shell chooses that by this value."""
     barred: bool = False
     """The request must not get a preloaded worker."""
+    hash_seed: int | None = None
+    """The hash seed of `python`, if it is not the cluster's."""
 
     @property
     def accepted(self) -> Libraries:
@@ -281,10 +283,11 @@ class WorkerPool:
         python: str = "",
         preload: Hashable = None,
         barred: bool = False,
+        hash_seed: int | None = None,
     ) -> None:
         """Queues a request for a worker not in `excluded`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
-            request = Request(token, job_id, dedicated, environment, excluded, python, preload, barred)
+            request = Request(token, job_id, dedicated, environment, excluded, python, preload, barred, hash_seed)
             self._requests[token] = request
             if python or preload is not None:
                 self._launch_requests[token] = request

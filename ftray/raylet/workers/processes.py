@@ -98,7 +98,14 @@ class Processes:
             reactor, services, spec, forked, self._on_report, self._on_lost, self.on_restarted.emit
         )
 
-    def fork(self, worker_id: bytes, successor: bool = False, python: str = "", server_id: int = 0) -> bool:
+    def fork(
+        self,
+        worker_id: bytes,
+        successor: bool = False,
+        python: str = "",
+        server_id: int = 0,
+        hash_seed: int | None = None,
+    ) -> bool:
         """Requests a worker from the fork server. False if that has failed at once."""
         fds: list[int] = []
         error = ""
@@ -127,7 +134,7 @@ class Processes:
             worker_id=worker_id, config=self._reactor.config, is_successor=successor, tls_dir=self._reactor.tls_dir
         )
         start["scoreboard_offset"] = offset
-        self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python, server_id), (out_w, err_w))
+        self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python, server_id, hash_seed), (out_w, err_w))
         return True
 
     def scoreboard_of(self, worker_id: bytes) -> Scoreboard | None:

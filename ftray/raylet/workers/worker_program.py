@@ -102,7 +102,9 @@ class WorkerProgram:
             if python:
                 flags_fd = termination_flags().fd
                 system.close_all_but((flags_fd, *self.kept_fds))
-                other_python.execute(python, self.entry, self.start_type, start, flags_fd, self.kept_fds)
+                other_python.execute(
+                    python, request.hash_seed, self.entry, self.start_type, start, flags_fd, self.kept_fds
+                )
             system.close_all_but(self.kept_fds)
             if system.owns_interpreter:
                 gc.enable()

@@ -32,6 +32,7 @@ BLOCK = 200_000
 MIB = 1 << 20
 PROGRAMS = {}
 ELSEWHERE = {
+    "hash_seed": "integration/sessions/test_hash_seed.py::test_the_seed_can_be_left_random",
     "preload_libraries": (
         "integration/workers/test_mechanisms.py::test_a_program_does_the_same_with_all_mechanisms_on_and_off"
     ),

@@ -88,6 +88,7 @@ SHELLS_IN_LOGIC_PACKAGES = (
 
 LEAVES = (
     "ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.holds", "ftray.inert_pickles",
+    "ftray.hash_seed",
     "ftray.fatal_work",
 )  # fmt: skip
 SYSTEM = "ftray.system"
@@ -159,14 +160,15 @@ EVERYTHING = ("ftray", "ftray.*")
 MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.api", "ftray.exceptions", "ftray.ids"),
     "ftray.ids": (),
-    "ftray.config": (),
+    "ftray.hash_seed": (),
+    "ftray.config": ("ftray.hash_seed",),
     "ftray.backoff": (),
     "ftray.holds": (),
     "ftray.fatal_work": ("ftray.ids",),
     "ftray.inert_pickles": (),
     "ftray.exceptions": (),
     "ftray.requirements": (),
-    "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.requirements"),
+    "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.hash_seed", "ftray.requirements"),
     SYSTEM: (),
     ATOMIC_FILES: (SYSTEM,),
     "ftray.user_input": (),

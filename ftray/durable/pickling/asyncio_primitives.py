@@ -1,0 +1,50 @@
+"""Pickles asyncio's locks, semaphores, events, conditions, barriers and queues as they would be without their tasks.
+
+Role: shell, a part of the state's pickler. Tasks end with the process. So a saved primitive has no loop and no waiters,
+and has got back what background tasks had taken. What a finished call has taken stays taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Any
+
+from ftray.serialization.reductions import PROTOCOL
+
+
+def without_tasks(primitive: Any, holds: int = 0) -> Any:
+    """Returns the reduction of a primitive that tasks hold so many times."""
+    reduced = primitive.__reduce_ex__(PROTOCOL)
+    match reduced:
+        case (make, arguments, dict(attributes), *rest):
+            return make, arguments, _saved(primitive, attributes, holds), *rest
+        case (make, arguments, (dict(attributes), slots), *rest):
+            return make, arguments, (_saved(primitive, attributes, holds), slots), *rest
+    return reduced
+
+
+def _saved(primitive: Any, attributes: dict[str, Any], holds: int) -> dict[str, Any]:
+    changes = {"_waiters": deque(), "_getters": deque(), "_putters": deque(), **_released(primitive, holds)}
+    return {name: changes.get(name, value) for name, value in attributes.items() if name != "_loop"}
+
+
+def _released(primitive: Any, holds: int) -> dict[str, Any]:
+    """Returns the attributes that change when all tasks let go."""
+    own = vars(primitive)
+    if isinstance(primitive, asyncio.Lock) and holds:
+        return {"_locked": False}
+    if isinstance(primitive, asyncio.Semaphore):
+        # A waiter has its permit from the moment that it is woken.
+        woken = sum(waiter.done() and not waiter.cancelled() for waiter in own["_waiters"] or ())
+        value = own["_value"] + holds + woken
+        return {"_value": min(value, own.get("_bound_value", value))}
+    if isinstance(primitive, asyncio.Queue) and holds:
+        unfinished = max(own["_unfinished_tasks"] - holds, primitive.qsize())
+        finished = asyncio.Event()
+        if not unfinished:
+            finished.set()
+        return {"_unfinished_tasks": unfinished, "_finished": finished}
+    if isinstance(primitive, asyncio.Barrier):
+        return {"_count": 0, "_state": vars(primitive if primitive.broken else asyncio.Barrier(1))["_state"]}
+    return {}

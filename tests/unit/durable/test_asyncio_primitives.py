@@ -1,0 +1,134 @@
+"""asyncio's primitives load without the tasks that held them or waited for them."""
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from ftray.durable.actor.replay import digest_of
+from ftray.durable.pickling.actor_state import StateCodec
+
+pytestmark = pytest.mark.python_build
+
+
+class State:
+    def __init__(self, primitive):
+        self.primitive = primitive
+
+    async def in_block(self):
+        async with self.primitive:
+            await asyncio.Future()
+
+    async def by_calls(self):
+        await self.primitive.acquire()
+        await asyncio.Future()
+        self.primitive.release()
+
+    @asynccontextmanager
+    async def manager(self):
+        async with self.primitive:
+            yield
+
+    async def in_manager(self):
+        async with self.manager():
+            await asyncio.Future()
+
+    async def handed_over(self):
+        await self.primitive.acquire()
+        await asyncio.create_task(self.release_finally())
+
+    async def release_finally(self):
+        try:
+            await asyncio.Future()
+        finally:
+            self.primitive.release()
+
+    async def signal_later(self):
+        await asyncio.Future()
+        self.primitive.release()
+
+    async def consume(self):
+        while True:
+            await self.primitive.get()
+            await asyncio.Future()
+            self.primitive.task_done()
+
+    async def wait(self):
+        await self.primitive.wait()
+
+
+class Named(asyncio.BoundedSemaphore):
+    __slots__ = ("name",)
+
+    def __init__(self):
+        super().__init__(2)
+        self.name = "downloads"
+
+
+def reloaded(primitive, method, tasks=3, then=lambda: None):
+    """Saves and loads the primitive while several tasks run the method."""
+
+    async def save():
+        running = [asyncio.create_task(method(state)) for _ in range(tasks)]
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        then()
+        assert not any(task.done() for task in running)
+        return codec.dump(state)[0]
+
+    state = State(primitive)
+    codec = StateCodec(State, 1 << 20, warns=False)
+    return codec.load(asyncio.run(save())).primitive
+
+
+async def permits_of(primitive):
+    count = 0
+    while not primitive.locked():
+        count += await primitive.acquire()
+    return count
+
+
+@pytest.mark.parametrize("method", [State.in_block, State.by_calls, State.in_manager, State.handed_over])
+@pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Condition, lambda: asyncio.Semaphore(2), Named])
+@pytest.mark.parametrize("held_by_call", [0, 1])
+def test_only_the_permits_of_tasks_come_back(make, method, held_by_call):
+    primitive = make()
+    if held_by_call:
+        asyncio.run(primitive.acquire())
+    loaded = reloaded(primitive, method)
+    assert type(loaded) is type(primitive) and getattr(loaded, "name", "") == getattr(primitive, "name", "")
+    assert asyncio.run(permits_of(loaded)) == asyncio.run(permits_of(make())) - held_by_call
+
+
+def test_the_permit_of_a_woken_waiter_comes_back():
+    semaphore = asyncio.Semaphore(0)
+    assert asyncio.run(permits_of(reloaded(semaphore, State.in_block, then=semaphore.release))) == 1
+
+
+def test_a_signal_that_was_not_given_adds_no_permit():
+    assert reloaded(asyncio.Semaphore(0), State.signal_later).locked()
+
+
+@pytest.mark.parametrize(("consumers", "left"), [(1, [2, 3]), (5, [])])
+def test_a_queue_keeps_its_items_and_can_be_joined(consumers, left):
+    queue = asyncio.PriorityQueue()
+    for item in (3, 1, 2):
+        queue.put_nowait(item)
+    loaded = reloaded(queue, State.consume, consumers)
+    for item in left:
+        assert loaded.get_nowait() == item
+        loaded.task_done()
+    asyncio.run(asyncio.wait_for(loaded.join(), 10))
+
+
+def test_events_and_barriers_lose_their_waiters():
+    event = asyncio.Event()
+    assert reloaded(event, State.wait, then=event.set).is_set()
+    assert reloaded(asyncio.Barrier(4), State.wait).n_waiting == 0
+
+
+def test_having_had_waiters_is_no_write():
+    lock = asyncio.Lock()
+    reloaded(lock, State.in_block)
+    assert digest_of(lock) == digest_of(asyncio.Lock())
