@@ -199,16 +199,18 @@ class Run(msgspec.Struct, kw_only=True):
     """The tool that made the run: "Chaos" or "Simulation"."""
     diagnosis: Diagnosis | None = None
     """The likely cause, if the run has failed."""
+    remarks: list[str] = []
+    """Sentences about a user's program that the headline repeats, such as whether its driver was restarted."""
 
     @property
     def headline(self) -> str:
         """The verdict in one line."""
         if self.outcome == "failed" and self.diagnosis is not None:
-            return f"Checks failed. {self.diagnosis.line}"
+            return ". ".join([ENDS["failed"], self.diagnosis.line, *self.remarks])
         if self.outcome == "broken" and self.error:
             return f"{ENDS['broken']}: {self.error.splitlines()[0].rstrip('.')}"
-        left_out = [f". Not checked: {'; '.join(self.left_out)}"] if self.left_out else []
-        return "".join([self.undecided or ENDS[self.outcome or "broken"], *left_out])
+        left_out = [f"Not checked: {'; '.join(self.left_out)}"] if self.left_out else []
+        return ". ".join([self.undecided or ENDS[self.outcome or "broken"], *self.remarks, *left_out])
 
     @property
     def left_out(self) -> list[str]:

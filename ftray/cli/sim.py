@@ -84,8 +84,8 @@ command.add_command(week)
 @click.option(
     "--faults",
     metavar="KINDS",
-    help="For a program: any of kill_worker,kill_node,power_loss,drain,freeze,cut,spot, or all or none "
-    "[kill_worker,kill_node]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
+    help="For a program: any of kill_worker,kill_node,kill_driver,power_loss,drain,freeze,cut,spot, or all or "
+    "none [kill_worker,kill_node,kill_driver]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
 )
 @click.option("--compare", multiple=True, metavar="PATH", help="Also compare this file, folder or glob. Repeatable.")
 @click.option("--ignore", multiple=True, metavar="REGEX", help="Don't compare lines that match. Repeatable.")

@@ -180,6 +180,7 @@ def _as_json(result: Result, seeds: range, page: str, took_s: float) -> dict[str
         "failed": [dataclasses.asdict(each) for each in result.failures],
         "checks": msgspec.to_builtins(report.checks),
         "diagnosis": msgspec.to_builtins(report.diagnosis),
+        "remarks": report.remarks,
         "notes": report.notes,
         "report": page,
         "seconds": round(took_s, 2),

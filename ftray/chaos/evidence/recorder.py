@@ -9,9 +9,10 @@ from __future__ import annotations
 import os
 import sys
 import sysconfig
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
@@ -24,7 +25,8 @@ from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
 from ftray.tasks.records import TaskRecord
-from ftray.wire.messages import ActorCreation
+from ftray.wire.messages import ActorCreation, PushActorTask
+from ftray.worker.core import get_core
 from ftray.worker.execution.state import Push
 from ftray.worker.runtime.observer import TaskObserver
 
@@ -61,15 +63,24 @@ class _Watched:
     instance: Callable[[], Any] | None = None
     instance_digest: int = 0
     calls: int = 0
+    method_calls: Counter[str] = field(default_factory=Counter)
+    running: dict[bytes, int] = field(default_factory=dict)
+    """The instance's digest at the start of each running call that is examined, by task id."""
 
 
 class Recorder(TaskObserver):
     """Records the side effects of the program's calls in one process. `callee` names the function or actor of the
-    running process."""
+    running process, and `name_of` gives a submitted task the same name."""
 
     def __init__(
-        self, emit: Callable[[Fact], None], callee: Callable[[], str], guard: Guard, compares_variables: bool = True
+        self,
+        emit: Callable[[Fact], None],
+        callee: Callable[[], str],
+        guard: Guard,
+        compares_variables: bool = True,
+        name_of: Callable[[TaskRecord], str] = lambda task: task.function.name,
     ) -> None:
+        self._name_of = name_of
         self._emit = emit
         self._callee = callee
         self._guard = guard
@@ -102,15 +113,29 @@ class Recorder(TaskObserver):
     # --- calls and waits ----------------------------------------------------------------------------------------------
 
     def _on_init(self) -> None:
-        if (session := lifecycle.current_session()) is not None and session._ftray_printer is None:
+        if (session := lifecycle.current_session()) is None:
+            return
+        if session._ftray_printer is None:
             self.add("unforwarded")
+        core = get_core()
+        self.add("session", f"{core.runtime.job_id.hex()} {core.runtime.namespace}")
+        if core.checkpoints is not None:
+            self.add("resumable")
 
     def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
         if not task.method.startswith("__"):
-            self.add("call", f"{actor_name}.{task.method}")
+            self.add("keyed" if task.idempotency_key else "call", f"{actor_name}.{task.method}")
 
     def on_task_submitted(self, task: TaskRecord) -> None:
-        self.add("task", task.function.name)
+        self.add("task", self._name_of(task))
+        if getattr(task.options, "accept_differences", False):
+            self.add("sampler", callee=self._name_of(task))
+
+    def on_checkpointed_call(self, task: TaskRecord) -> None:
+        self.add("checkpointed", callee=self._name_of(task))
+
+    def on_attempts_differed(self, task: TaskRecord) -> None:
+        self.add("differs", callee=self._name_of(task))
 
     def on_wait_ended(self, timed_out: bool) -> None:
         pid = system.getpid()
@@ -142,12 +167,29 @@ class Recorder(TaskObserver):
         self._watched[system.getpid(), b""] = _Watched(cls, before, instance, variables.instance_digest(instance()))
         if spec.durable:
             self.add("durable")
+        if get_core().runtime.detached:
+            self.add("detached")
         for name in _PICKLING:
             if is_users(getattr(getattr(getattr(cls, name, None), "__code__", None), "co_filename", "<frozen ")):
                 self.add("pickling", name)
 
+    def on_task_started(self, message: Push) -> None:
+        watched = self._watched.get((system.getpid(), b""))
+        if watched is not None and watched.instance is not None and isinstance(message, PushActorTask):
+            watched.method_calls[message.method] += 1
+            if _is_examined(watched.method_calls[message.method]) and message.num_returns >= 0:
+                watched.running[message.task_id] = variables.instance_digest(watched.instance())
+
     def on_task_ran(self, message: Push, started_s: float, failed: bool) -> None:
         self._compare_variables(message)
+        if isinstance(message, PushActorTask):
+            self._compare_instance(message)
+
+    def _compare_instance(self, message: PushActorTask) -> None:
+        watched = self._watched.get((system.getpid(), b""))
+        if watched is not None and watched.instance is not None and message.task_id in watched.running:
+            is_same = watched.running.pop(message.task_id) == variables.instance_digest(watched.instance())
+            self.add("unchanged" if is_same else "state", f"{self._callee()}.{message.method}")
 
     def on_generator_ended(self, message: Push) -> None:
         self._compare_variables(message)
@@ -157,7 +199,7 @@ class Recorder(TaskObserver):
         if watched is None:
             return
         watched.calls += 1
-        if watched.calls > SNAPSHOTS_FIRST and watched.calls.bit_count() > 1:
+        if not _is_examined(watched.calls):
             return
         now = variables.Snapshot(watched.root)
         for name in now.changed_since(watched.before):
@@ -194,6 +236,10 @@ class Recorder(TaskObserver):
         elif isinstance(path := arguments[_CHANGES[event]], str | bytes | os.PathLike):
             with suppress(FileNotFoundError):  # The working directory is gone.
                 self.changes(os.path.abspath(os.fsdecode(path)), event == "open" and bool(arguments[2] & os.O_APPEND))
+
+
+def _is_examined(call_number: int) -> bool:
+    return call_number <= SNAPSHOTS_FIRST or call_number.bit_count() == 1
 
 
 def _is_programs(frame: FrameType | None) -> bool:

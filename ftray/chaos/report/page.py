@@ -89,7 +89,8 @@ def _header(run: Run) -> Iterable[Markup]:
         yield tag("p", run.about, class_="quiet")
     left_out = f"Not checked: {'; '.join(run.left_out)}." if run.left_out else ""
     reason = [tag("pre", _lines(run.error.splitlines()))] if run.error else []
-    about = [tag("p", each) for each in (more, left_out, _summary(run)) if each]
+    remarks = " ".join(f"{each}." for each in run.remarks)
+    about = [tag("p", each) for each in (more, remarks, left_out, _summary(run)) if each]
     yield tag("div", tag("strong", words), *_diagnosis(run), *about, *reason, class_=f"outcome {kind}")
     yield tag("p", "To repeat this run:")
     yield tag("pre", tag("code", run.command), class_="command")

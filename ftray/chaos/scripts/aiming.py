@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from random import Random
 
 NAMES_MAX = 5
+REPLAYING_ACTORS_MAX = 2
 HALVED_MS_MIN = 10.0
 """A shorter call cannot be hit in its middle."""
 
-Target = Literal["worker", "actor", "node", "leader"]
+Target = Literal["worker", "actor", "node", "leader", "driver"]
 Moment = Literal["middle", "between", "end", "after"]
 """When a fault strikes. The values mean, in order: while the call runs; before its own last call of an actor; when it
 has run and not replied; when it has replied."""
@@ -72,6 +73,8 @@ class Aim(msgspec.Struct, frozen=True):
             "end": f"after {call} had run and before it replied",
             "after": f"just after {call}",
         }
+        if self.target == "driver":
+            return f"the driver was killed {when[moment]}, and started again"
         victim = {"worker": "a worker", "actor": "an actor", "node": "a node", "leader": "the leading head"}
         return f"{victim[self.target]} was killed {when[moment]}"
 
@@ -109,6 +112,20 @@ def aims(sites: Sequence[Site], rng: Random, machines: bool = True) -> Iterator[
             yield aim(site, rng.choice(moments if site.callee.actor else moments[:2]), None, 0, 1)
 
 
+def required_aims(sites: Sequence[Site], resumable: bool) -> list[Aim]:
+    """The faults that a plan has however short it is: those that restart the driver, and those that cause a replay."""
+    found = []
+    if resumable and sites:
+        # In the middle, some work is left to resume. At the end, all that can be skipped or repeated has been done.
+        busiest = max(sites, key=lambda site: site.calls)
+        found.append(Aim("driver", busiest, busiest.calls // 2 + 1, "end"))
+        found.append(Aim("driver", sites[-1], sites[-1].calls, "end"))
+    # Only committed calls are replayed, and an actor's last call has the most before it.
+    last_sites = {site.callee: site for site in sites if site.callee.replays}
+    found += [Aim("actor", site, site.calls, "end") for site in last_sites.values()][:REPLAYING_ACTORS_MAX]
+    return list(dict.fromkeys(found))
+
+
 def _most_fragile_first(sites: Sequence[Site]) -> list[Site]:
     """Orders the sites: the busiest one of each actor, of each task and of each durable actor, and then the others."""
     # An actor has most to forget late. Side effects are usually in the last stage of a pipeline.
@@ -128,7 +145,7 @@ def gaps(sites: Sequence[Site], injected: Sequence[Aim]) -> list[str]:
             f"the death of {listed(spared, NAMES_MAX)}, which has no retries left (max_retries), and of nodes and "
             "heads: such a death fails the call"
         )
-    hit = {aim.site.name for aim in injected if aim.target != "leader" and aim.moment != "after"}
+    hit = {aim.site.name for aim in injected if aim.target not in ("leader", "driver") and aim.moment != "after"}
     if missed := sorted({site.name for site in sites if not site.spared} - hit):
         found.append(f"a death during {listed(missed, NAMES_MAX)}, which no fault struck: raise --duration")
     return found

@@ -26,8 +26,9 @@ from ftray.chaos.program import Driver
 from ftray.chaos.scripts.launcher import CODE, Launch
 from ftray.chaos.suite import WorkloadSpec
 from ftray.chaos.trace import clock_ms
+from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import ERROR_LINES
-from ftray.chaos.verdicts.observation import Observation, content_of, log_of
+from ftray.chaos.verdicts.observation import Content, Observation, content_of, log_of
 from ftray.compat import child_variables
 from ftray.session import checkpoint_copies, signals
 
@@ -75,6 +76,8 @@ class ScriptDriver(Driver):
         self._end_ms: float | None = None
         """When the program ended, while its check runs."""
         self._hang: tuple[str, ...] = ()
+        self._killed_streams: tuple[Content | None, Content | None] = None, None
+        """The output and the log of this run's first driver, if it was restarted."""
         self.finished: list[Round] = []
         """The finished rounds that the engine has not taken yet."""
 
@@ -91,15 +94,28 @@ class ScriptDriver(Driver):
         """Whether a fault could hit the program now."""
         return self.running and self._end_ms is None and self.process.poll() is None
 
-    def start(self) -> None:
-        workload = self._workload
-        self._printed.write_bytes(b"")
-        self._logged.write_bytes(b"")
+    def start(self, will_restart: bool = False) -> None:
+        """Begins a run. A driver that will be restarted writes without a buffer, which its death would lose."""
         shutil.rmtree(self._checkpoints, ignore_errors=True)
         self.begin_ms = clock_ms()
         self._end_ms = None
         self._hang = ()
-        launcher = ["-c", CODE, msgspec.json.encode(self._launch).decode()]
+        self._killed_streams = None, None
+        self._launch_program(self._launch, ["-u"] if will_restart else [])
+
+    def restart(self, sessions: list[Fact]) -> None:
+        """Kills the program, and starts it again with the same files and checkpoints. `sessions` are those that it
+        has begun."""
+        self._kill()
+        self.process.wait()
+        self._killed_streams = self._streams()
+        self._launch_program(msgspec.structs.replace(self._launch, killed_sessions=sessions))
+
+    def _launch_program(self, launch: Launch, python_options: Sequence[str] = ()) -> None:
+        workload = self._workload
+        self._printed.write_bytes(b"")
+        self._logged.write_bytes(b"")
+        launcher = [*python_options, "-c", CODE, msgspec.json.encode(launch).decode()]
         words = [*launcher, workload.module or workload.script, *workload.arguments]
         self._spawn(words, os.devnull, self._out, self._errors)
         self.running = True
@@ -139,22 +155,30 @@ class ScriptDriver(Driver):
             text = f"{os.path.basename(self._workload.check)} ended with exit code {code}"
             code = 0
             objection = (text, *_tail(self._checked).splitlines()[-ERROR_LINES:])
+        output, log = self._streams()
+        killed_output, killed_log = self._killed_streams
+        observation = Observation(
+            code,
+            output,
+            _tail(self._logged) + _tail(self._errors),
+            compared_files.read(self._workload.compare, os.getcwd(), self._workload.ignore, self._aliases()),
+            (end_ms - self.begin_ms) / 1000,
+            self._hang,
+            objection=objection,
+            log=log,
+            killed_output=killed_output,
+            killed_log=killed_log,
+        )
+        self.finished.append(Round(observation, self.begin_ms, end_ms))
+        self.running = False
+
+    def _streams(self) -> tuple[Content, Content]:
+        """Reads the output and the log of the driver that has ended."""
         ignore = self._workload.ignore
         aliases = self._aliases()
         chunks = itertools.chain(_chunks(self._out), _chunks(self._printed))
         logged = itertools.chain(_chunks(self._errors), _chunks(self._logged))
-        observation = Observation(
-            code,
-            content_of(chunks, ignore=ignore, aliases=aliases),
-            _tail(self._logged) + _tail(self._errors),
-            compared_files.read(self._workload.compare, os.getcwd(), ignore, aliases),
-            (end_ms - self.begin_ms) / 1000,
-            self._hang,
-            objection=objection,
-            log=log_of(logged, ignore=ignore, aliases=aliases),
-        )
-        self.finished.append(Round(observation, self.begin_ms, end_ms))
-        self.running = False
+        return content_of(chunks, ignore=ignore, aliases=aliases), log_of(logged, ignore=ignore, aliases=aliases)
 
     def _kill(self) -> None:
         with suppress(ProcessLookupError, PermissionError):

@@ -65,6 +65,8 @@ LOOK_MS = 250.0
 EXIT_S = 2.0
 REPLIED_MS = 20.0
 """The time that a reply gets to leave its worker."""
+COMMITTED_MS = 50.0
+"""The time that a driver gets to store the results of earlier calls before it is killed."""
 SPARED_IN_EXISTING_CLUSTER = (
     "the death of nodes, heads and actors that the program did not create, which --against spares"
 )
@@ -75,6 +77,7 @@ class ScriptEngine(Engine):
 
     _reads_written = False
     """Whether files that are not named are compared. Runs that overlap or follow at once cannot be told apart."""
+    _restart_advice = "only the default plan restarts it, so run the program without a suite too"
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
@@ -156,13 +159,17 @@ class ScriptEngine(Engine):
                 if driver.problem is None:
                     self._start(driver)
 
-    def _start(self, driver: ScriptDriver) -> None:
+    def _start(self, driver: ScriptDriver, will_restart: bool = False) -> None:
         self._snapshot.restore()
         self._started = self._watch.started()
-        driver.start()
+        driver.start(will_restart)
 
     def _run_once(
-        self, context: FaultContext, triggers: Sequence[Trigger] = (), meanwhile: Callable[[], None] = lambda: None
+        self,
+        context: FaultContext,
+        triggers: Sequence[Trigger] = (),
+        meanwhile: Callable[[], None] = lambda: None,
+        will_restart: bool = False,
     ) -> Round:
         driver = self._scripts[0]
         self._watch = Watch(self._root, triggers)
@@ -170,7 +177,7 @@ class ScriptEngine(Engine):
         others = (self._root, context.folder, sysconfig.get_path("purelib"), os.path.expanduser("~/.cache"))
         files = compared_files.Written(os.getcwd(), others)
         workload = self.suite.workload
-        self._start(driver)
+        self._start(driver, will_restart)
         done = self._with_facts(self._await(context, driver, meanwhile))
         written = files.read(done.observation.facts, workload.compare, workload.ignore, self._aliases())
         if not self._reads_written:
@@ -297,6 +304,8 @@ class ScriptEngine(Engine):
             self._hit_by(fault, text or f"{fault.kind} {fault.target} ({fault.victim})", done.begin_ms)
             for fault in self._overlapping(done.begin_ms, done.end_ms)
         )
+        if done.observation.killed_output is not None:
+            hits = (Hit(text, driver=True),)
         label = f"run {len(self._judge.trials) + 1}"
         self._judge.add(Trial(done.observation, hits, label))
         if failure := failure_of(done.observation, under_faults=True):
@@ -322,7 +331,7 @@ class ScriptEngine(Engine):
         """Whether a failure stands after a run slowed by the triggers, and plain ones."""
         for each in (triggers, *[()] * plain):
             found = next(self._judge.failures(), None)
-            if found is None or failure_of(found[0].observation):
+            if found is None or failure_of(found[0].observation, under_faults=True):
                 return found is not None
             if each is triggers:
                 self._note(f"{found[0].label} differs: checking whether that happens without faults too")
@@ -333,7 +342,8 @@ class ScriptEngine(Engine):
 
     def _results(self, context: FaultContext) -> Iterator[Check]:
         self._remove_detached(context)
-        check = self._judge.check(self._gaps())
+        check = self._judge.check(self._gaps(), restart_advice=self._restart_advice)
+        self.run.remarks = self._judge.remarks()
         self.run.diagnosis = self._judge.diagnosis()
         if check.verdict != "failed" and self._spontaneous is not None:
             check = self._spontaneous
@@ -352,6 +362,7 @@ class AimedEngine(ScriptEngine):
     """The default plan. It makes at least `runs_min` runs under faults, and more while they fit into the duration."""
 
     _reads_written = True
+    _restart_advice = ""
 
     def __init__(self, *arguments: Any, runs_min: int, **more: Any) -> None:
         super().__init__(*arguments, **more)
@@ -423,12 +434,15 @@ class AimedEngine(ScriptEngine):
         begin_ms = clock_ms()
         self._campaign = campaign = Campaign(context, [], self._zero_ms, begin_ms, self._notify)
         self.run.faults = campaign.faults
-        for number, aim in enumerate(aiming.aims(self._sites, self._rng, machines=not self._against), 1):
+        aims = aiming.aims(self._sites, self._rng, machines=not self._against)
+        required = aiming.required_aims(self._sites, resumable=bool(self._judge.facts.of("resumable")))
+        runs_min = self._runs_min + len(required)
+        for number, aim in enumerate(itertools.chain(itertools.islice(aims, 1), required, aims), 1):
             self._try(context, aim, begin_ms)
             if self._spontaneous or self._judge.read_only() or self._recurs(context, aim, begin_ms):
                 break
             spent_ms = clock_ms() - begin_ms
-            if number >= self._runs_min and spent_ms * (number + 1) / number > self.suite.duration_s * 1000:
+            if number >= runs_min and spent_ms * (number + 1) / number > self.suite.duration_s * 1000:
                 break
 
     def _try(self, context: FaultContext, aim: Aim, begin_ms: float) -> None:
@@ -441,7 +455,8 @@ class AimedEngine(ScriptEngine):
             trigger = msgspec.structs.replace(trigger, nodes=[node.name for node in context.cluster.nodes[1:]])
         fault = self._campaign.add(REAL[f"kill {aim.target}"], clock_ms() - begin_ms)
         fault.why_not = f"call {aim.call} of {aim.site.name} was not reached"
-        done = self._run_once(context, [trigger], functools.partial(self._fire, context, aim, fault))
+        fire = functools.partial(self._fire, context, aim, fault)
+        done = self._run_once(context, [trigger], fire, will_restart=aim.target == "driver")
         self._take(self._scripts[0], done, fault.victim)
         self._settle(context)
         if fault.at_ms is not None:
@@ -456,7 +471,8 @@ class AimedEngine(ScriptEngine):
             found = [trial for trial, _ in judge.differences()]
             if not found:
                 return False
-            if len(found) >= DIFFERENCES_MIN or self._spontaneous or any(failure_of(x.observation) for x in found):
+            is_certain = any(failure_of(trial.observation, under_faults=True) for trial in found)
+            if len(found) >= DIFFERENCES_MIN or self._spontaneous or is_certain:
                 judge.doubted.clear()
                 return True
             if repeat < REPEATS_MAX:
@@ -473,12 +489,24 @@ class AimedEngine(ScriptEngine):
         call = self._watch.triggered[-1]
         moment: Moment = "middle" if call.event == "start" else "after" if aim.moment == "after" else call.event
         wait_ms = {"middle": aim.after_ms if aim.moment == "middle" else math.inf, "after": REPLIED_MS}
+        if aim.target == "driver":
+            wait_ms["end"] = COMMITTED_MS
         if fault.at_ms is None and clock_ms() >= call.at_ms + wait_ms.get(moment, 0):
             assert self._campaign is not None
+            if aim.target == "driver":
+                self._campaign.inject(fault.number, lambda context, kind: self._restart_driver(aim))
+                return
             self._campaign.inject(fault.number, functools.partial(_kill, aim=aim, call=call, moment=moment))
             if fault.at_ms is None and moment != "middle":
                 self._watch.release()
                 self._watch.triggered.clear()
+
+    def _restart_driver(self, aim: Aim) -> Injection:
+        driver = self._scripts[0]
+        made = Injection(aim.described(aim.moment), [driver.process.pid], clock_ms())
+        driver.restart(self._watch.sessions())
+        self._watch.release()  # The held call may be that of a detached actor, which lives on.
+        return made
 
     def _converge(self, context: FaultContext) -> None:
         self._phase("converge")

@@ -18,6 +18,7 @@ import msgspec
 
 from ftray.chaos import harness_errors
 from ftray.chaos.harness_errors import guarded
+from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.observation import NOTICE
 
 CODE = f"__import__('importlib').import_module({__name__!r}).launch()"
@@ -41,6 +42,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """Files for the stdout (1) and stderr (2) of tasks and actors, whose lines could otherwise split the driver's."""
     asked: str = ""
     """A file for the arguments of `init`, as a `NodeWish`. The program ends there."""
+    killed_sessions: list[Fact] = []
+    """The sessions of the killed driver whose job this one continues."""
 
 
 class NodeWish(msgspec.Struct, frozen=True):
@@ -150,6 +153,10 @@ def _prepare() -> Launch:
         vars(time)["sleep"] = _Sleep(guarded(watch_process(spec.watched).slept))
     _divert_prints(spec.printed)
     _mark_notices()
+    if spec.killed_sessions:
+        from ftray.chaos.evidence.restarting import continue_job
+
+        continue_job(spec.killed_sessions)
     if spec.asked:
         _end_at_init(spec.asked)
     return spec

@@ -5,7 +5,7 @@ a setup hook. They talk to the harness's `Watch` through the files of a director
 
 Rules
 - A call costs one `readlink` and one write of a byte, which numbers it. Only a worker's first calls of each function
-  are logged.
+  are logged, and digests have a budget (`evidence/repeats.py`).
 - A detached actor outlives its run, so each call looks up the current one. Without one, the call is left alone.
 
 Rejected: polling the nodes for running tasks (it misses short ones, and the moment between a side effect and its
@@ -21,7 +21,7 @@ import statistics
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -31,11 +31,13 @@ import msgspec
 
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.evidence.recorder import Recorder
+from ftray.chaos.evidence.repeats import RepeatRecorder, is_replayed
 from ftray.chaos.harness_errors import guarded
 from ftray.chaos.scripts.aiming import Site
 from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
+from ftray.chaos.verdicts.repeats import Repeatable, RepeatComparer
 from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import ActorCreation, PushTask
 from ftray.worker.core import get_core
@@ -51,6 +53,7 @@ HOLDING = "holding"
 LOGGED_MAX = 20
 HOLD_S = 20.0
 POLL_S = 0.01
+_DIGESTS = msgspec.json.Decoder(Repeatable)
 
 
 class Trigger(msgspec.Struct, frozen=True):
@@ -159,6 +162,9 @@ class _Worker:
                     return trigger
         return None
 
+    def is_triggered(self, task_id: bytes) -> bool:
+        return task_id in self._running and self._running[task_id][1] is not None
+
     def calls_actor(self, task_id: bytes, method: str) -> None:
         if task_id in self._running:
             call, trigger = self._running[task_id]
@@ -204,6 +210,9 @@ class _Observer(TaskObserver):
             return self._actor.name
         return (self._worker and self._worker.task) or ("a task" if self._node else "")
 
+    def is_aimed_at(self, task_id: bytes) -> bool:
+        return self._worker is not None and self._worker.is_triggered(task_id)
+
     def on_task_submitted(self, task: TaskRecord) -> None:
         """Records the function's name and retry limit, which workers lack."""
         if (key := (task.function.function_id, task.retries_left)) not in self._submitted:
@@ -219,6 +228,10 @@ class _Observer(TaskObserver):
         if spec.durable:  # in each actor, because an existing cluster's settings cannot be changed
             runtime = get_core().runtime
             runtime.config = msgspec.structs.replace(runtime.config, verify_read_only=1)
+
+    def on_actor_started(self, spec: ActorCreation, instance: Callable[[], Any]) -> None:
+        if self._actor is not None:
+            self._actor = msgspec.structs.replace(self._actor, replays=is_replayed(spec, type(instance())))
 
     def on_task_started(self, message: Push) -> None:
         with self._lock, suppress(FileNotFoundError):  # there is no run
@@ -256,6 +269,8 @@ def watch_process(root: str, node: str = "") -> Recorder:
     recorder = Recorder(functools.partial(_append, Path(root, CURRENT, "facts")), observer.callee, guarded)
     recorder.install()  # first, because a call that the other observer holds is killed
     recorder.watch_system()
+    report = functools.partial(_append, Path(root, CURRENT, "digests"))
+    observe(RepeatRecorder(report, observer.callee, observer.is_aimed_at), guarded)
     observe(observer, guarded)
     return recorder
 
@@ -278,18 +293,31 @@ class Watch:
         (self._folder / "link").replace(Path(root, CURRENT))
         self._log = GrowingFile(self._folder / "log")
         self._facts = GrowingFile(self._folder / "facts")
+        self._digests = GrowingFile(self._folder / "digests")
+        self._comparer = RepeatComparer()
+        self._untaken: list[Fact] = []
         self.calls: list[Call] = []
         self.triggered: list[Call] = []
 
     def read(self) -> None:
-        """Adds the new lines of the log."""
+        """Adds the new lines of the log, the facts and the digests."""
         calls = [msgspec.json.decode(line, type=Call) for line in self._log.new_lines()]
         self.calls += calls
         self.triggered += [call for call in calls if call.triggered]
+        self._untaken += [msgspec.json.decode(line, type=Fact) for line in self._facts.new_lines()]
+        for line in self._digests.new_lines():
+            self._comparer.add(_DIGESTS.decode(line))
+
+    def sessions(self) -> list[Fact]:
+        """The facts about the sessions that the running driver has begun."""
+        self.read()
+        return [fact for fact in self._untaken if fact.kind == "session"]
 
     def facts(self) -> tuple[Fact, ...]:
         """Takes the facts that were recorded since the last call."""
-        return settled(msgspec.json.decode(line, type=Fact) for line in self._facts.new_lines())
+        self.read()
+        facts, self._untaken = self._untaken, []
+        return settled([*facts, *self._comparer.take_facts()])
 
     def release(self) -> None:
         """Lets a held call reply."""

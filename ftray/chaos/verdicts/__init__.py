@@ -2,5 +2,6 @@
 
 Role: pure. `observation` says what one run did, `lines` and `template` learn from undisturbed runs what varies anyway,
 `comparison` applies that to whole outputs, logs and files, and `written` to the files that nobody has named.
-`diagnosis` names culprit and remedy from the `facts`, and `judge` joins them all.
+`diagnosis` names culprit and remedy from the `facts`. `repeats` compares attempts and replays, `restarts` and
+`resumed_output` cover a restart of the driver, and `judge` joins them all.
 """

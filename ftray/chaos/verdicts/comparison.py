@@ -15,6 +15,7 @@ import msgspec
 
 from ftray.chaos.verdicts.lines import is_about_recovery, number_of, row_of, words_of
 from ftray.chaos.verdicts.observation import Content
+from ftray.chaos.verdicts.resumed_output import unexplained
 from ftray.chaos.verdicts.template import Mismatch, Template, tables_of
 
 SHOWN_LINES = 6
@@ -157,6 +158,19 @@ class Expectation:
             others = sorted(found.unexpected, key=lambda line: row_of(line).shape not in shapes)
             return _shown(Mismatch(lost, others[: len(lost)]), self._first), ""
         return None, _shown(found, self._first).text if found else ""
+
+    def compare_resumed(self, killed: Content, content: Content, is_log: bool) -> tuple[Difference | None, str]:
+        """Compares what a restarted driver wrote, given what the `killed` one did. Returns the difference, and a
+        description of a change that resuming explains."""
+        if is_log and (not self.is_whole or content.binary or content.omitted):
+            return self.compare_log(content)
+        difference = self.compare(content)[0]
+        if difference is None or self._binary or content.binary or not self._template.compare(content.lines):
+            return difference, ""
+        found = unexplained(self._template, killed.lines, content.lines)
+        if found.missing or (found.unexpected and not is_log):
+            return _shown(found, self._first), ""
+        return None, difference.text
 
     @cached_property
     def printed(self) -> set[str]:

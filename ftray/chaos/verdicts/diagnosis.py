@@ -19,7 +19,14 @@ from ftray.chaos.verdicts.facts import Facts
 
 IDEMPOTENT = "make its write idempotent (write under a key or file name of the call, and replace instead of appending)"
 FROM_DURABLE = "calls take effect once only between durable actors: make the callee durable, or its method idempotent"
+KEYED = "pass a key that is the same in every attempt, with method.options(idempotency_key=...)"
+DETERMINISTIC = (
+    "make the function deterministic (pass a seed, sort sets), or keep its result with copies=2 or checkpoint=True; if "
+    "any of its values will do, give it accept_differences=True"
+)
 NAMES_MAX = 3
+_REPLAY = re.compile(r"the replay of (\S+)\.\w+(?:, call \d+ after| left another value)")
+"""Matches the finding of `repeats.py`, and the runtime's error for a replay with another result."""
 DELAYED = (
     "the result also changes if a call is only delayed, and every retry is a delay: wait for all results, instead of "
     "giving up after a timeout or a sleep"
@@ -35,6 +42,8 @@ class Callee(msgspec.Struct, frozen=True):
     """`max_retries`, or an actor's `max_task_retries`."""
     restarts: int = 0
     durable: bool = False
+    replays: bool = False
+    """Whether the actor restores its state by replaying calls."""
 
     def described(self) -> str:
         return f"{'actor' if self.actor else 'task'} {self.name}"
@@ -50,12 +59,14 @@ class Hit(msgspec.Struct, frozen=True):
     """A whole node was hit."""
     halfway: bool = False
     """Whether the call that the fault hit had not run to its end."""
+    driver: bool = False
+    """Whether the driver was killed and started again."""
 
 
 class Finding(msgspec.Struct, frozen=True):
     """What is wrong with a run."""
 
-    kind: Literal["hang", "error", "output", "file"]
+    kind: Literal["hang", "error", "output", "file", "state"]
     text: str
     """One line."""
     details: list[str] = []
@@ -63,7 +74,7 @@ class Finding(msgspec.Struct, frozen=True):
     """Positive if the results show too much, negative if too little, else 0."""
 
 
-class _Effects:
+class Effects:
     """What a function or an actor does outside itself, and would do again if a call were repeated."""
 
     def __init__(self, callee: Callee, facts: Facts) -> None:
@@ -75,7 +86,7 @@ class _Effects:
         self.durable_calls = [
             method
             for method in facts.of("call", callee.name)
-            if callee.durable and facts.of("durable", method.rpartition(".")[0])
+            if callee.durable and facts.of("durable", class_of(method))
         ]
         """The calls between durable actors, which take effect once if a repeated method makes them alike."""
         self.calls = [
@@ -83,7 +94,10 @@ class _Effects:
             for name in names
             for method in facts.of("call", name)
             if name != callee.name or method not in self.durable_calls
+            if method not in facts.unchanging_methods(class_of(method))
         ]
+        self.keyed_calls = [method for name in names for method in facts.of("keyed", name)]
+        """The calls with idempotency keys, which take effect once if a repetition passes the same keys."""
 
     def __bool__(self) -> bool:
         return bool(self.files or self.external or self.calls)
@@ -96,6 +110,10 @@ class _Effects:
         return "it " + " and ".join(parts)
 
 
+def class_of(method: str) -> str:
+    return method.rpartition(".")[0]
+
+
 def listed(names: Sequence[str], most: int = NAMES_MAX) -> str:
     return ", ".join(names[:most]) + (f" and {len(names) - most:,} more" if len(names) > most else "")
 
@@ -106,12 +124,36 @@ def read_only_writes(facts: Facts) -> list[Diagnosis]:
         Diagnosis(
             READ_ONLY,
             f"{method} has read_only=True, but changed {listed(facts.of('read_only', method), 8)}",
-            culprit=f"actor {method.rpartition('.')[0]}",
+            culprit=f"actor {class_of(method)}",
             remedy=f"the change is not committed, so a restart can lose it: remove read_only=True from {method}, "
             "or leave a cache out of the state with __getstate__",
         )
         for method in facts.callees("read_only")
     ]
+
+
+def diagnose_repetition(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis | None:
+    """Explains a failure that names its own culprit: a replay or an attempt that has differed from the first run."""
+    told = "\n".join([finding.text, *finding.details])
+    fault = hits[-1].text if hits else ""
+    if finding.kind in ("state", "error") and (replay := _REPLAY.search(told)):
+        remedy = (
+            f"with checkpoint_every, {replay[1]} replays its calls after a crash, and a clock, a random number or the "
+            "order of a set then changes what they did: remove checkpoint_every, and keep large state in an "
+            "ftray.util.DurableDict"
+        )
+        return Diagnosis(RESULTS, finding.text, fault, f"actor {replay[1]}", remedy)
+    if (error := told.partition("AttemptsDifferError")[2]) and (names := facts.callees("differs")):
+        name = next((word for word in re.findall(r"\w+", error) if word in names), names[0])
+        return Diagnosis(RESULTS, finding.text, fault, f"task {name}", _of_differences(name, facts))
+    return None
+
+
+def _of_differences(name: str, facts: Facts) -> str:
+    cause = f"attempts of {name} differ: it returned another value when it ran again"
+    if facts.of("sampler", name):
+        return f"{cause}, and has accept_differences=True: remove that option, or make it deterministic (pass a seed)"
+    return f"{cause}, so {DETERMINISTIC}"
 
 
 def diagnose(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis:
@@ -154,7 +196,7 @@ def _of_error(finding: Finding, callee: Callee | None) -> str:
 
 
 def _remedy(finding: Finding, hit: Hit, callee: Callee, facts: Facts) -> str:
-    effects = _Effects(callee, facts)
+    effects = Effects(callee, facts)
     if not callee.actor:
         found = _of_task(finding, hit, callee, effects, facts)
     elif callee.durable:
@@ -173,14 +215,14 @@ def _outside_state(name: str, facts: Facts) -> list[str]:
     ]
 
 
-def _held(name: str, effects: _Effects) -> str:
+def _held(name: str, effects: Effects) -> str:
     return (
         f"{name} died halfway ({effects}), and something still waits for it: let its retry take over what it held (a "
         "lock, an item of a queue), or wait with a timeout"
     )
 
 
-def _of_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
+def _of_actor(finding: Finding, callee: Callee, effects: Effects, facts: Facts) -> list[str]:
     name = callee.name
     outside = _outside_state(callee.name, facts)
     if not callee.restarts:
@@ -196,11 +238,12 @@ def _of_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts)
     if effects and finding.kind == "hang":
         found.append(_held(name, effects))
     elif effects and (not found or finding.kind == "file" or finding.growth > 0):
-        found.append(f"a call of {name} that a restart repeats has its side effects twice ({effects}): {IDEMPOTENT}")
+        advice = "; ".join(_against_repeats(effects, facts))
+        found.append(f"a call of {name} that a restart repeats has its side effects twice ({effects}): {advice}")
     return found
 
 
-def _of_durable_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
+def _of_durable_actor(finding: Finding, callee: Callee, effects: Effects, facts: Facts) -> list[str]:
     name = callee.name
     found = _outside_state(callee.name, facts)
     found += [each.remedy for each in read_only_writes(facts) if each.culprit == callee.described()]
@@ -226,7 +269,7 @@ def _of_durable_actor(finding: Finding, callee: Callee, effects: _Effects, facts
     return found
 
 
-def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
+def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: Effects, facts: Facts) -> list[str]:
     name = callee.name
     found = []
     if not callee.retries:
@@ -235,13 +278,22 @@ def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, fact
             + (f", and {IDEMPOTENT}" if effects else "")
         ]
     if effects:
-        found.append(_of_effects(finding, hit, name, effects))
+        found.append(_of_effects(finding, hit, name, effects, facts))
     if names := facts.of("variable", name):
         found.append(
             f"{name} changes {listed(names)}, which is state of its worker, and a new worker lacks it: return it, or "
             "keep it in a durable actor"
         )
-    if facts.of("random", name) and finding.kind != "hang" and (not found or (hit.node and finding.growth <= 0)):
+    if finding.kind == "hang" or (found and not (hit.node and finding.growth <= 0)):
+        return found
+    if effects.keyed_calls and facts.of("random", name) and finding.growth > 0:
+        found.append(
+            f"{name} draws random numbers: check that all its attempts pass the same idempotency keys to "
+            f"{listed(effects.keyed_calls)}, by deriving them from its arguments"
+        )
+    elif facts.of("differs", name):
+        found.append(_of_differences(name, facts))
+    elif facts.of("random", name):
         found.append(
             f"{name} draws random numbers, so it can give another result when it runs again, as it does to reconstruct "
             "a lost one: make it deterministic (pass a seed), or keep its result with copies=2"
@@ -249,7 +301,17 @@ def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, fact
     return found
 
 
-def _of_effects(finding: Finding, hit: Hit, name: str, effects: _Effects) -> str:
+def _against_repeats(effects: Effects, facts: Facts) -> list[str]:
+    """How a task or an ordinary actor can make its effects happen once."""
+    advice = [IDEMPOTENT] if effects.files or effects.external else []
+    if effects.calls:
+        are_durable = all(facts.of("durable", class_of(method)) for method in effects.calls)
+        keyed = KEYED if are_durable else f"make the actor durable and {KEYED}"
+        advice.append(f"a call without a key takes effect at least once: {keyed}, or make the method idempotent")
+    return advice
+
+
+def _of_effects(finding: Finding, hit: Hit, name: str, effects: Effects, facts: Facts) -> str:
     if finding.kind == "hang":
         return _held(name, effects)
     takes = "pass its input as an argument, instead of taking it from a queue"
@@ -260,12 +322,7 @@ def _of_effects(finding: Finding, hit: Hit, name: str, effects: _Effects) -> str
         advice.append("keep its writes idempotent")
         cause = f"{name} left its work half done ({effects}), and its retry did not make up for it"
         return f"{cause}: {', and '.join(advice)}"
-    advice = [IDEMPOTENT] if effects.files or effects.external else []
-    if effects.calls:
-        advice.append(
-            "a task calls an actor at least once, also a durable one: make the method idempotent, or call it from the "
-            "driver or from a durable actor"
-        )
-        if finding.growth < 0:
-            advice.append(takes)
+    advice = _against_repeats(effects, facts)
+    if effects.calls and finding.growth < 0:
+        advice.append(takes)
     return f"{name} ran again, so its side effects happened twice ({effects}): {'; '.join(advice)}"

@@ -17,9 +17,17 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from ftray.chaos.record import NOT_CHECKED, READ_ONLY, RESULTS, Check, Diagnosis
-from ftray.chaos.verdicts import written
+from ftray.chaos.verdicts import repeats, restarts, written
 from ftray.chaos.verdicts.comparison import Difference, Expectation
-from ftray.chaos.verdicts.diagnosis import DELAYED, Finding, Hit, diagnose, listed, read_only_writes
+from ftray.chaos.verdicts.diagnosis import (
+    DELAYED,
+    Finding,
+    Hit,
+    diagnose,
+    diagnose_repetition,
+    listed,
+    read_only_writes,
+)
 from ftray.chaos.verdicts.facts import Facts
 from ftray.chaos.verdicts.lines import row_of
 from ftray.chaos.verdicts.observation import EMPTY, Content, Observation
@@ -50,7 +58,10 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 def failure_of(observation: Observation, under_faults: bool = False) -> Finding | None:
-    """What is wrong with a run on its own: a hang, an exit code, or the objection of the user's check."""
+    """What is wrong with a run on its own: a hang, an exit code, or the objection of the user's check. Under
+    faults, so is a replay that has changed an actor's state."""
+    if under_faults and (diverged := repeats.divergence(observation.facts)):
+        return diverged
     if observation.hang:
         return Finding("hang", f"the program hangs: {observation.hang[0]}", list(observation.hang[1:]))
     if observation.exit_code:
@@ -103,7 +114,8 @@ class Judge:
         # Thousands of trials write the same.
         files = {name: each and self._shared.setdefault(each, each) for name, each in observation.written.items()}
         log = self._shared.setdefault(observation.log, observation.log)
-        observation = msgspec.structs.replace(observation, written=files, log=log, facts=())
+        comparisons = tuple(fact for fact in observation.facts if fact.kind in repeats.COMPARISONS)
+        observation = msgspec.structs.replace(observation, written=files, log=log, facts=comparisons)
         self.trials.append(Trial(observation, trial.hits, trial.label))
 
     def _contents(self, observation: Observation) -> dict[str, Content]:
@@ -127,8 +139,10 @@ class Judge:
     def _files_vary(self) -> bool:
         return len({frozenset(each.files) for each in self.references}) > 1
 
-    def _difference(self, name: str, content: Content) -> Difference | None:
+    def _difference(self, name: str, content: Content, killed: Content | None = None) -> Difference | None:
         expectation = self._expected[name]
+        if killed is not None:
+            return expectation.compare_resumed(killed, content, name == LOG)[0]
         return expectation.compare_log(content)[0] if name == LOG else expectation.compare(content)[0]
 
     def _lost(self, slowed: Observation) -> str:
@@ -150,9 +164,11 @@ class Judge:
         for name, expectation in self._expected.items():
             if name not in contents:
                 return Finding("file", f"{name} is missing", growth=-1)
-            difference = self._difference(name, contents[name])
+            killed = _killed(observation, name)
+            difference = self._difference(name, contents[name], killed)
             if difference is None and name in (OUTPUT, LOG) and self._by_prints and not lossy:
-                difference = expectation.compare_printed(contents[name])
+                printed = (*(killed or EMPTY).printed, *contents[name].printed)
+                difference = expectation.compare_printed(Content(printed=printed))
             if difference is not None:
                 text = f"{name} {difference.text}"
                 kind = "output" if name in (OUTPUT, LOG) else "file"
@@ -179,7 +195,11 @@ class Judge:
         return (each for each in self.differences() if each[0].label not in self.doubted)
 
     def diagnose(self, finding: Finding, hits: Sequence[Hit]) -> Diagnosis:
+        if (found := diagnose_repetition(finding, hits, self.facts)) is not None:
+            return found
         found = diagnose(finding, hits, self.facts)
+        if not found.remedy and (restart := next((hit for hit in hits if hit.driver), None)) is not None:
+            found = restarts.diagnose(finding, restart, self.facts)
         if self._drops_late and finding.kind in ("output", "file") and finding.growth <= 0:
             found.remedy = DELAYED
         return found
@@ -194,6 +214,29 @@ class Judge:
         """The check `read-only`, which is shown only if it fails."""
         found = read_only_writes(self.facts)
         return [Check(READ_ONLY, "failed", first.what, [each.what for each in found[1:]]) for first in found[:1]]
+
+    def remarks(self) -> list[str]:
+        """Sentences for the verdict's last line, about restarts of the driver, attempts and replays."""
+        restart = restarts.remark(self.facts, self._restarts)
+        if self.diagnosis() is not None:
+            return [restart] if self.facts.of("resumable") else []
+        return [restart, *repeats.remarks(self.facts, self._comparisons)]
+
+    @property
+    def _restarts(self) -> int:
+        return sum(hit.driver for trial in self.trials for hit in trial.hits)
+
+    @property
+    def _comparisons(self) -> Facts:
+        return Facts(fact for trial in self.trials for fact in trial.observation.facts)
+
+    def _unchecked_resumption(self, disturbed: Sequence[Trial]) -> Iterator[str]:
+        for trial in disturbed:
+            for name, content in self._contents(trial.observation).items():
+                killed = _killed(trial.observation, name)
+                if killed and (change := self._expected[name].compare_resumed(killed, content, name == LOG)[1]):
+                    yield f"lines that resuming may change: in {trial.label or 'a run'}, {name} {change}"
+                    return
 
     def _unchecked_prints(self, disturbed: Sequence[Trial]) -> Iterator[str]:
         everything = [*self.references, *(trial.observation for trial in disturbed)]
@@ -212,7 +255,8 @@ class Judge:
             if any(each.log.size_bytes for each in everything):
                 yield LOG
             return
-        changes = ((trial, log.compare_log(trial.observation.log)[1]) for trial in disturbed)
+        unbroken = (trial for trial in disturbed if trial.observation.killed_log is None)
+        changes = ((trial, log.compare_log(trial.observation.log)[1]) for trial in unbroken)
         if (found := next((each for each in changes if each[1]), None)) is not None:
             yield (
                 f"lines that {LOG} gains after a fault, or that mention retries: in {found[0].label or 'a run'} it "
@@ -221,18 +265,21 @@ class Judge:
         if parts := log.unchecked:
             yield f"in {LOG}, {parts[0]}"
 
-    def check(self, gaps: Sequence[str] = (), asserts: bool = False) -> Check:
-        """The check `results`. `gaps` are what the faults have left out. `asserts`: the program checks itself."""
+    def check(self, gaps: Sequence[str] = (), asserts: bool = False, restart_advice: str = "") -> Check:
+        """The check `results`. `gaps` are what the faults have left out. `asserts`: the program checks itself.
+        `restart_advice` says how to get a restart of the driver, in case there was none."""
         disturbed = [trial for trial in self.trials if trial.hits]
         if failed := list(self.failures()):
             return _failed_check(failed, len(disturbed))
-        parts = [*gaps, *self._unchecked_calls()]
+        parts = [*gaps, *restarts.gaps(self.facts, self._restarts, restart_advice), *self._unchecked_calls()]
         if not disturbed:
             text = f"{NOT_CHECKED}no fault struck a run, so this proves nothing"
             return Check(RESULTS, "undecided", text, [NOT_CHECKED + part for part in parts])
         files = written.review(self.references, [(trial.label or "a run", trial.observation) for trial in disturbed])
         parts += files.unchecked
         parts += self._unchecked_output(disturbed)
+        undisturbed = Facts(fact for each in self.references for fact in each.facts)
+        parts += repeats.gaps(undisturbed, self._comparisons)
         details = [NOT_CHECKED + part for part in parts]
         if doubt := files.doubt or self._doubt(disturbed):
             return Check(RESULTS, "undecided", NOT_CHECKED + doubt, details)
@@ -252,6 +299,7 @@ class Judge:
             yield "tasks that child processes of the program submit, which no fault is aimed at"
 
     def _unchecked_output(self, disturbed: Sequence[Trial]) -> Iterator[str]:
+        yield from self._unchecked_resumption(disturbed)
         yield from self._unchecked_prints(disturbed)
         yield from self._unchecked_log(disturbed)
         if self._files_vary:
@@ -302,6 +350,11 @@ class Judge:
                     text = f"whether order matters. {name.capitalize()[0]}{name[1:]} had the same values"
                     return f"{text} in another order in {trial.label or 'a run'}"
         return ""
+
+
+def _killed(observation: Observation, name: str) -> Content | None:
+    """What a killed driver wrote to the stream with this name; None for a file, or if no driver was killed."""
+    return {OUTPUT: observation.killed_output, LOG: observation.killed_log}.get(name)
 
 
 def _failed_check(failed: Sequence[tuple[Trial, Finding]], disturbed_count: int) -> Check:

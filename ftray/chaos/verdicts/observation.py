@@ -98,6 +98,9 @@ class Observation(msgspec.Struct, frozen=True):
     written: dict[str, Content | None] = {}
     """What the program wrote to files other than `files`; None for those that were not read."""
     facts: tuple[Fact, ...] = ()
+    killed_output: Content | None = None
+    killed_log: Content | None = None
+    """What a driver wrote before it was killed. `output` and `log` are then those of the restarted driver."""
 
 
 def content_of(

@@ -28,15 +28,19 @@ def read_only_methods(cls: type) -> frozenset[str]:
 
 
 def digests_of_state(instance: Any) -> dict[str, bytes]:
-    """A digest of each attribute that is saved. A state that is no dict counts as one attribute."""
+    return {name: digest_of(value) for name, value in saved_attributes(instance).items()}
+
+
+def saved_attributes(instance: Any) -> dict[str, Any]:
+    """The value of each attribute that is saved. A state that is no dict counts as one attribute."""
     try:
         state = instance.__getstate__()
     except Exception:
         return {}  # the next commit reports that
     parts = state if type(state) is tuple and len(state) == 2 else (state,)  # with `__slots__`, two dicts
     if not all(part is None or isinstance(part, dict) for part in parts):
-        return {"self": digest_of(state)}
-    return {f"self.{name}": digest_of(value) for part in parts for name, value in (part or {}).items()}
+        return {"self": state}
+    return {f"self.{name}": value for part in parts for name, value in (part or {}).items()}
 
 
 class WriteCheck:

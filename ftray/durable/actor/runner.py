@@ -283,6 +283,9 @@ class CallRunner:
         message = PushActorTask(logged.task_id, self._spec.task_id, logged.method, logged.num_returns)
         call = Call(message, b"", NO_CALLER)
         call.digests = [] if self._checks_replay else None
+        observer = self._runtime.observer if self._checks_replay else None
+        if observer is not None:
+            observer.on_replay_started(self.methods.instance)
         variable = current_task.set(self._context_of(message, True))
         try:
             self._invoke(call, self.methods.method(message), *deserialize_args(logged.args))
@@ -291,6 +294,8 @@ class CallRunner:
         finally:
             current_task.reset(variable)
             self.context = None
+        if observer is not None:
+            observer.on_replay_ended(logged.task_id, logged.method, self.methods.instance)
         return _digest(call)
 
 

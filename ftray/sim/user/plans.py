@@ -21,15 +21,16 @@ WEIGHTS = {
     Kind.FREEZE_NODE: 1.0, Kind.OUTAGE: 1.5, Kind.KILL_GROUP: 0.5, Kind.KILL_NODES: 1.0, Kind.PREEMPT_GROUP: 0.25,
     Kind.PREEMPT_NODES: 0.5,
 }  # fmt: skip
+KINDS = (*WEIGHTS, Kind.KILL_DRIVER)
 GROUPS = {
     "crash": (Kind.KILL_WORKER, Kind.KILL_NODE, Kind.POWER_LOSS),
     "freeze": (Kind.FREEZE_WORKER, Kind.FREEZE_NODE),
     "cut": (Kind.OUTAGE,),
     "spot": tuple(kind for kind in WEIGHTS if kind.takes_group),
-    "all": tuple(WEIGHTS),
+    "all": KINDS,
     "none": (),
 }
-DEFAULT_KINDS = (Kind.KILL_WORKER, Kind.KILL_NODE)
+DEFAULT_KINDS = (Kind.KILL_WORKER, Kind.KILL_NODE, Kind.KILL_DRIVER)
 """The others take seconds, which a correct program's own timeouts may not allow."""
 FAULT_COUNTS = (1, 1, 2, 2, 3)
 AGAIN_SHARE = 0.25
@@ -37,6 +38,10 @@ AGAIN_SHARE = 0.25
 SENT_MS = 10.0
 """The time after which the items of a generator have reached their reader."""
 DECLARED_DEAD_MS = (11_000.0, 15_000.0)
+RESTART_EVERY = 2
+"""One of this many seeds restarts the driver of a resumable program."""
+COMMITTED_MS = 50.0
+"""The time after which the driver has stored the results of the calls that have ended."""
 
 
 def kinds_of(names: str | Iterable[str] | None) -> tuple[Kind, ...]:
@@ -48,13 +53,33 @@ def kinds_of(names: str | Iterable[str] | None) -> tuple[Kind, ...]:
     chosen: set[str] = set()
     for given in names.split(",") if isinstance(names, str) else names:
         name = "_".join(str(given).lower().replace("-", " ").split())
-        if name not in GROUPS and name not in WEIGHTS:
-            raise ValueError(f"there is no kind of fault {given!r}{suggest_names(name, (*WEIGHTS, *GROUPS))}")
+        if name not in GROUPS and name not in KINDS:
+            raise ValueError(f"there is no kind of fault {given!r}{suggest_names(name, (*KINDS, *GROUPS))}")
         chosen.update(GROUPS.get(name, (name,)))
-    return tuple(kind for kind in WEIGHTS if kind in chosen)
+    return tuple(kind for kind in KINDS if kind in chosen)
 
 
-def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[Kind]) -> tuple[Trigger, ...]:
+def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[Kind], resumable: bool = False) -> tuple[Trigger, ...]:
+    """The faults of a seed. `usage` is in the order of the first calls. Only a resumable program loses its driver."""
+    faults = _draw_in_cluster(seed, usage, [kind for kind in kinds if kind != Kind.KILL_DRIVER])
+    if resumable and usage and Kind.KILL_DRIVER in kinds and (seed % RESTART_EVERY == 0 or not faults):
+        return (*faults, _draw_restart(seed, usage, len(faults) + 1))
+    return faults
+
+
+def _draw_restart(seed: int, usage: Mapping[str, Usage], number: int) -> Trigger:
+    """Some restarts come at the program's end, when all that can be skipped or repeated has been done."""
+    rng = random.Random(f"{seed}/restart")
+    names = list(usage)
+    if seed % (4 * RESTART_EVERY) == 0:
+        name = names[-1]
+        return Trigger(Kind.KILL_DRIVER, name, usage[name].calls - 1, "ran", delay_ms=COMMITTED_MS, number=number)
+    name = rng.choice(names)
+    moment, step, delay_ms = _draw_moment(rng, usage[name])
+    return Trigger(Kind.KILL_DRIVER, name, rng.randrange(usage[name].calls), moment, step, delay_ms, number=number)
+
+
+def _draw_in_cluster(seed: int, usage: Mapping[str, Usage], kinds: Sequence[Kind]) -> tuple[Trigger, ...]:
     rng = random.Random(f"{seed}/faults")
     faults: list[Trigger] = []
     names = sorted(usage)

@@ -69,6 +69,11 @@ class Trigger:
     number: int = 0
     """The fault's place in the seed's plan, from 1."""
 
+    @property
+    def victim(self) -> str:
+        """The function or method that the fault interrupts, or else the driver."""
+        return "the driver" if self.kind == FaultKind.KILL_DRIVER else self.name
+
 
 @dataclass
 class Usage:

@@ -24,6 +24,7 @@ import msgspec
 
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.verdicts.diagnosis import Finding
+from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.exceptions import CheckpointError
 from ftray.session import checkpoint_copies
@@ -216,7 +217,8 @@ class Search:
 
     def plan(self, seed: int) -> tuple[Trigger, ...]:
         assert self.first is not None
-        return plans.draw(seed, self.first.outcome.usage, self.kinds)
+        outcome = self.first.outcome
+        return plans.draw(seed, outcome.usage, self.kinds, resumable=Fact("resumable") in outcome.observation.facts)
 
     def run_seeds(self, seeds: Iterable[int], twice: bool, shrink: bool) -> Iterator[int]:
         """Yields each seed once it has been judged."""
@@ -270,7 +272,7 @@ class Search:
         if finding is not None and outcome.excuse:
             tally.excused[outcome.excuse] += 1
             return
-        tally.interrupted.update(each.name for each in outcome.fired if each.moment not in ("start", "replied"))
+        tally.interrupted.update(each.victim for each in outcome.fired if each.moment not in ("start", "replied"))
         if finding is not None and self._is_new(attempt, finding):
             finding = self._confirmed(attempt, finding)
             if finding is not None and not replays and self._may_be_chance(attempt, finding):
@@ -292,10 +294,10 @@ class Search:
 
     def _is_new(self, attempt: Attempt, finding: Finding) -> bool:
         """Whether a failure deserves more runs: none of its faults is known to cause the like."""
-        known = {(each.finding.kind, x.name) for each in self.tally.failures for x in each.attempt.outcome.fired}
+        known = {(each.finding.kind, x.victim) for each in self.tally.failures for x in each.attempt.outcome.fired}
         if len(self.tally.failures) >= EXPLAINED_MAX or _signature(attempt, finding) in self._seen:
             return False
-        return known.isdisjoint((finding.kind, each.name) for each in attempt.outcome.fired)
+        return known.isdisjoint((finding.kind, each.victim) for each in attempt.outcome.fired)
 
     def _confirmed(self, attempt: Attempt, finding: Finding) -> Finding | None:
         """What remains of a finding once more is known about the program without faults."""
@@ -311,7 +313,7 @@ class Search:
         return self._finding(outcome)
 
     def _may_be_chance(self, attempt: Attempt, finding: Finding) -> bool:
-        if finding.kind in ("hang", "error") or not (self.unrepeatable or self.judge.facts.callees("random")):
+        if finding.kind not in ("output", "file") or not (self.unrepeatable or self.judge.facts.callees("random")):
             return False
         seed = attempt.order.seed
         faults = attempt.order.faults
@@ -349,7 +351,7 @@ class Search:
 
 
 def _signature(attempt: Attempt, finding: Finding) -> tuple[str, ...]:
-    return finding.kind, *sorted({each.name for each in attempt.outcome.fired})
+    return finding.kind, *sorted({each.victim for each in attempt.outcome.fired})
 
 
 def _accepted(attempt: Attempt) -> Attempt:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ftray.chaos import record
+from ftray.chaos.faults import FaultKind
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis
 from ftray.chaos.verdicts.diagnosis import listed
 from ftray.chaos.verdicts.judge import Judge
@@ -38,7 +39,7 @@ class FailedSeed:
     only: tuple[int, ...]
     """The numbers of the faults that cause the failure."""
     kind: str
-    """"hang", "error", "output" or "file"."""
+    """"hang", "error", "output", "file", or "state" for a replay that has changed an actor's state."""
     message: str
     details: list[str]
     story: list[str]
@@ -125,6 +126,7 @@ def conclude(search: Search, report: record.Run, replay: Replay, ending: BaseExc
         report.checks = [_results(search, failures), *search.judge.read_only(), _determinism(search)]
         report.outcome = "interrupted" if ending is not None and not failures else record.verdict_of(report.checks)
         report.notes = _notes(search)
+        report.remarks = search.judge.remarks()
         if search.judge.read_only():
             report.diagnosis = search.judge.diagnosis()
         elif failures:
@@ -183,7 +185,8 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
     called = tally.called.union(search.first.outcome.usage if search.first is not None else ())
     if tally.faults and (missed := sorted(called - tally.interrupted)):
         gaps.append(f"faults during {listed([f'`{name}`' for name in missed], NAMES_MAX)}, which no seed has struck")
-    return search.judge.check(gaps, search.program.asserts)
+    advice = "run more seeds" if FaultKind.KILL_DRIVER in search.kinds else "add kill_driver to the faults"
+    return search.judge.check(gaps, search.program.asserts, advice)
 
 
 def _determinism(search: Search) -> Check:

@@ -299,6 +299,8 @@ class GeneratorRunner:
         fixed = message.num_returns > 0
         if index == message.num_returns:
             raise ValueError(f"num_returns is {index}, but the task yielded more values")
+        if runtime.observer is not None:
+            runtime.observer.on_value_returned(message, index, item)
         serialized = serialize(item, f"return value {index}" if fixed else f"item {index}")
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)

@@ -87,6 +87,7 @@ class ResultWriter:
         runtime = self._runtime
         state = self._state
         if runtime.observer is not None:
+            runtime.observer.on_value_returned(message, -1, result)
             runtime.observer.on_task_ran(message, started, False)
         count = message.num_returns
         if count < 0 or (count > 1 and type(result) is not tuple and yields_returns(message, result)):

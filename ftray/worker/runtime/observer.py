@@ -25,6 +25,9 @@ class TaskObserver:
     def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
         """An actor call is about to be queued."""
 
+    def on_checkpointed_call(self, task: TaskRecord) -> None:
+        """A task's result is about to be looked up in the checkpoint directory."""
+
     def on_leases_requested(self, class_name: str, count: int) -> None:
         """`LeaseDemand` is sent for a scheduling class, unless it is the class's `last`."""
 
@@ -58,6 +61,10 @@ class TaskObserver:
     def on_arguments_loaded(self, message: PushTask | PushActorTask) -> None:
         """A worker has loaded arguments that contain references."""
 
+    def on_value_returned(self, message: PushTask | PushActorTask, index: int, value: object) -> None:
+        """A function's result, or a generator's item with this index, is about to be serialised. The result's index is
+        -1. Not in durable actors."""
+
     def on_task_ran(self, message: PushTask | PushActorTask, started_s: float, failed: bool) -> None:
         """A task's function has returned or raised. `started_s` is a `perf_counter` value.
 
@@ -75,6 +82,12 @@ class TaskObserver:
     def on_read_only_write(self, name: str, attributes: Sequence[str]) -> None:
         """With `verify_read_only`: a read-only method of a durable actor has changed these attributes."""
 
+    def on_replay_started(self, instance: object) -> None:
+        """With `checkpoint_every`: a durable actor is about to replay a logged call on this instance."""
+
+    def on_replay_ended(self, task_id: bytes, method: str, instance: object) -> None:
+        """A durable actor has replayed a logged call."""
+
     def on_object_stored(self, object_id: bytes) -> None:
         """`SealObject` is sent."""
 
@@ -83,6 +96,9 @@ class TaskObserver:
 
     def on_task_failed(self, task: TaskRecord, error: object) -> None:
         """The owner gives a task up. `error` is an exception, or the bytes of one."""
+
+    def on_attempts_differed(self, task: TaskRecord) -> None:
+        """The owner has found that a task has returned other values than in an earlier attempt."""
 
     def on_wait_ended(self, timed_out: bool) -> None:
         """`wait` returns."""

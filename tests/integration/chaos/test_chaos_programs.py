@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.processes import ROOT
+from support.rerun_programs import DETACHED_TOTAL, LOGGED_CALLS, REPORTING_TASKS
 
 from ftray.chaos.record import Run, decode
 
@@ -172,3 +173,39 @@ print(ftray.get(Cache.remote().get.remote()))
 """
     run, printed = chaos(tmp_path, program, "job.py")
     assert run.exit_code == 1 and "Cache.get has read_only=True, but changed self.hits" in last_line(printed), printed
+
+
+def test_a_restarted_driver_finds_its_detached_actor_and_keyed_calls_hold(tmp_path: Path) -> None:
+    run, printed = chaos(tmp_path, DETACHED_TOTAL, "job.py", "--duration", "1", "--", "keyed")
+    assert run.outcome == "held", printed
+    for words in ("killed and restarted in 2 runs", 'instead of "starting from 0"', "input files have changed"):
+        assert words in last_line(printed), printed
+    assert "killed and restarted" in (tmp_path / "run.html").read_text()
+    assert not (tmp_path / "saved").exists()
+
+
+@pytest.mark.long
+def test_a_restarted_driver_that_adds_again_is_found(tmp_path: Path) -> None:
+    _, printed = chaos(tmp_path, DETACHED_TOTAL, "job.py", "--", "plain")
+    for words in ('instead of "total 400"', "Culprit: the driver", "calls of Total.add that", "idempotency_key"):
+        assert words in last_line(printed), printed
+
+
+@pytest.mark.long
+def test_tasks_that_wrote_to_a_lost_durable_actor_run_again_after_a_restart(tmp_path: Path) -> None:
+    run, printed = chaos(tmp_path, REPORTING_TASKS, "job.py", "--duration", "1", "--", "durable")
+    assert run.outcome == "held" and "killed and restarted in 2 runs" in last_line(printed), printed
+
+
+def test_a_replay_that_reads_the_clock_is_found(tmp_path: Path) -> None:
+    run, printed = chaos(tmp_path, LOGGED_CALLS, "job.py", "--", "clock")
+    assert run.exit_code == 1, printed
+    for words in ("Board.take left another value in self.taken than", "Culprit: actor Board", "DurableDict"):
+        assert words in last_line(printed), printed
+
+
+@pytest.mark.long
+def test_a_deterministic_replay_holds_and_a_harmless_sampler_is_only_named(tmp_path: Path) -> None:
+    _, printed = chaos(tmp_path, LOGGED_CALLS, "job.py", "--duration", "1")
+    for words in ("All checks held", "Attempts of sample returned different", "Replays restored the state of Board"):
+        assert words in last_line(printed), printed

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 from ftray.exceptions import CheckpointError
 from ftray.requirements import hide_credentials
@@ -25,6 +26,8 @@ class CheckpointDirectories:
         self, machine: Machine, folder: Folder, downloads: Mapping[str, str], on_used: Callable[[str], None]
     ) -> None:
         self.urls: list[str] = []
+        self.stand_ins: set[str] = set()
+        """The empty folders that were made in place of the directories."""
         self._machine = machine
         self._folder = folder
         self._downloads = downloads
@@ -54,6 +57,7 @@ class CheckpointDirectories:
         name = os.path.relpath(path, self._folder.path)
         inside = self._folder.relative(path) is not None
         if inside and not os.path.lexists(path):
+            self.stand_ins.update(map(str, (path, *Path(path).parents)))
             os.makedirs(path)  # as `init` does
         beside = path.startswith(os.path.dirname(self._folder.path) + os.sep) and not inside
         hidden = inside and any(part.startswith(".") for part in name.split(os.sep))

@@ -54,8 +54,8 @@ class ProcessStates:
         self._loaded: _State | None = None
         self._load_libraries, scheduler.on_load = scheduler.on_load, self._on_load
 
-    def enter(self, process: Process, is_driver: bool = False) -> None:
-        """The running process is about to run user code."""
+    def enter(self, process: Process, stream: str = "") -> None:
+        """The running process is about to run user code. `stream` names its random numbers, if not by its pid."""
         if process in self._states:
             return
         attributes = [
@@ -70,8 +70,7 @@ class ProcessStates:
             (lifecycle, "_starting", False),
             (lifecycle, "_session_lock", system.RLock()),
         ]
-        # The driver draws the same numbers with and without faults.
-        rng = self._scheduler.sim.stream("driver" if is_driver else f"worker {process.pid}")
+        rng = self._scheduler.sim.stream(stream or f"worker {process.pid}")
         self._states[process] = _State(attributes, self._folder, rng)
         self._on_load(process)
 

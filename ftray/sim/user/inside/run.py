@@ -31,10 +31,13 @@ from ftray.chaos import compared_files
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.evidence.recorder import Recorder
+from ftray.chaos.evidence.repeats import RepeatRecorder
+from ftray.chaos.evidence.restarting import continue_job
 from ftray.chaos.programs import Shape
 from ftray.chaos.record import INTERNAL_ERROR
 from ftray.chaos.verdicts.facts import Fact, settled
-from ftray.chaos.verdicts.observation import Observation, content_of, log_of
+from ftray.chaos.verdicts.observation import Content, Observation, content_of, log_of
+from ftray.chaos.verdicts.repeats import RepeatComparer
 from ftray.exceptions import FtrayError
 from ftray.session import checkpoint_copies
 from ftray.sim.cluster.injector import Injector
@@ -43,7 +46,7 @@ from ftray.sim.cluster.scenario import Layout
 from ftray.sim.kernel.descriptors import NullDevice
 from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import Machine, Process
-from ftray.sim.kernel.scheduler import KernelThread, running
+from ftray.sim.kernel.scheduler import KernelThread, running, sleep
 from ftray.sim.user.inside import debugger, refusals, stand_ins, threads, virtual, waiting
 from ftray.sim.user.inside.checkpoints import CheckpointDirectories
 from ftray.sim.user.inside.driver import Driver
@@ -65,6 +68,8 @@ POLLING_HANG_MS = 400 * 86_400_000.0
 """How long a program that waits for a deadline may make no call before it counts as hung."""
 COLLECT_EVERY_STEPS = 20_000
 BLOCKED_S = 5.0
+RESTART_S = 1.0
+"""The time between a driver's death and its next start."""
 TAIL_BYTES = 64 << 10
 LOG_LINES = 200
 ADDRESS = re.compile(r"(?<= at )0x[0-9a-f]{6,}")
@@ -136,12 +141,20 @@ class Run:
         virtual.install_randomness(self._urandom)
         virtual.install_processes(cluster.machines, self._exits.add)
         threads.install()
-        self._triggers = FaultTriggers(cluster, self._injector, order.faults, self._states.enter)
+        self._triggers = FaultTriggers(cluster, self._injector, order.faults, self._states.enter, self._restart_driver)
         self._calls = self._triggers.calls
         self._facts: list[Fact] = []
         # The variables of the undisturbed runs count for all runs.
-        recorder = Recorder(self._facts.append, self._calls.callee, self._guarded, compares_variables=not order.faults)
+        recorder = Recorder(
+            self._facts.append,
+            self._calls.callee,
+            self._guarded,
+            compares_variables=not order.faults,
+            name_of=lambda task: task.function.own_name,
+        )
         recorder.install()
+        self._comparer = RepeatComparer()
+        observe(RepeatRecorder(self._comparer.add, self._calls.callee, self._triggers.is_aimed_at), self._guarded)
         observe(self._calls, self._guarded)
         self._watch_sleeps(self._guarded(recorder.slept))
         self._checkpoints = CheckpointDirectories(
@@ -149,7 +162,7 @@ class Run:
         )
         self._sessions = Sessions(cluster, self._injector, order, self._refuse, self._checkpoints.simulated)
         on_write = self._guarded(self._calls.on_write)
-        on_change = self._guarded(recorder.changes)
+        on_change = self._guarded(functools.partial(self._on_file_changed, recorder))
         self._files = Files(folder, (root, self._alias), on_write, on_change)
         refusals.install(self._refuse)
         self._debugger = (
@@ -157,14 +170,24 @@ class Run:
         )
         debugger.install(self._debugger)
 
+        self._killed_streams: tuple[Content | None, Content | None] = None, None
+        """The output and the log of the first driver, if it was restarted."""
+        self._start_driver(self._drive)
+
+    def _start_driver(self, main: Callable[[], None]) -> None:
+        program = self._order.program
         self._driver = Driver(program)
-        self._process = process = cluster.home.machine.spawn("driver", self._drive)
+        self._process = process = self._cluster.home.machine.spawn("driver", main)
         self._stdout = _Output(self._transcript)
         self._stderr = _Output(self._transcript)
         process.install(self._stdout, 1)
         process.install(self._stderr, 2)
         process.import_path = list(program.import_path)
         process.cwd = f"{self._alias}/work"
+
+    def _on_file_changed(self, recorder: Recorder, path: str, appends: bool) -> None:
+        if path not in self._checkpoints.stand_ins:
+            recorder.changes(path, appends)
 
     def _urandom(self, size: int) -> bytes:
         """What is typed in a debugger must not change the program's numbers."""
@@ -196,7 +219,24 @@ class Run:
         stand_ins.point("time", sleep=watched)
 
     def _drive(self) -> None:
-        self._states.enter(self._process, is_driver=True)
+        self._states.enter(self._process, "driver")  # It draws the same numbers with and without faults.
+        self._driver.main()
+
+    def _restart_driver(self) -> Process | None:
+        killed = self._process
+        if killed not in dict(self._cluster.cores()):
+            return None
+        killed.send_signal(signal.SIGKILL)
+        self._killed_streams = self._streams()
+        self._transcript += b"[ftray: the driver was killed, and starts again]\n"
+        self._sessions.on_driver_restarted()
+        continue_job(self._facts)
+        self._start_driver(self._drive_again)
+        return killed
+
+    def _drive_again(self) -> None:
+        sleep(RESTART_S)
+        self._states.enter(self._process, "restarted driver")
         self._driver.main()
 
     # --- the main loop ------------------------------------------------------------------------------------------------
@@ -347,6 +387,14 @@ class Run:
     def _text(self, data: bytes | bytearray) -> str:
         return data.decode("utf-8", "replace").replace(f"{self._folder.path}/", "").replace(self._root, self._alias)
 
+    def _streams(self) -> tuple[Content, Content]:
+        """Reads the output and the log of the current driver."""
+        ignore = self._order.program.ignore
+        aliases = (self._root,)
+        output = ADDRESS.sub("0x", self._stdout.data.decode("utf-8", "replace") + self._driver.value_text)
+        log = ADDRESS.sub("0x", self._stderr.data.decode("utf-8", "replace")).encode()
+        return content_of(output, ignore=ignore, aliases=aliases), log_of([log], ignore=ignore, aliases=aliases)
+
     def _finish(self) -> Outcome:
         outcome = self._outcome
         program = self._order.program
@@ -354,20 +402,22 @@ class Run:
         sim = self._sim
         self._files.watching = False
         aliases = (self._root,)
-        output = ADDRESS.sub("0x", self._stdout.data.decode("utf-8", "replace") + self._driver.value_text)
+        output, log = self._streams()
+        killed_output, killed_log = self._killed_streams
         status = self._process.status or 0
-        log = ADDRESS.sub("0x", self._stderr.data.decode("utf-8", "replace"))
-        facts = settled(self._facts)
+        facts = settled([*self._facts, *self._comparer.take_facts()])
         paths = [msgspec.structs.replace(each, what=each.what.replace(self._alias, self._root)) for each in facts]
         written = self._written.read(paths, program.compare, program.ignore, aliases)
         outcome.observation = Observation(
             exit_code=status,
-            output=content_of(output, ignore=program.ignore, aliases=aliases),
+            output=output,
             errors=ADDRESS.sub("0x", self._text(self._stderr.data[-TAIL_BYTES:])),
             files=compared_files.read(program.compare, self._folder.path, ignore=program.ignore, aliases=aliases),
             duration_s=sim.now_ms / 1000.0 - 1.0,
             hang=tuple(self._hang),
-            log=log_of([log.encode()], ignore=program.ignore, aliases=aliases),
+            log=log,
+            killed_output=killed_output,
+            killed_log=killed_log,
             facts=facts,
             written={name.replace(f"{self._root}/tmp", "$TMPDIR"): each for name, each in written.items()},
         )

@@ -4,7 +4,7 @@ Role: shell. It replaces only the step of `init` that starts a real node, so arg
 
 The driver is on a head without CPUs, which is never killed. A program that states its resources gets one node with
 exactly those, because it may rely on them to limit what runs at once. Each `init` that starts a node gets a new
-cluster.
+cluster, except that a restarted driver returns to the cluster of its first `init` if that still runs.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class Sessions:
         self._refuse = refuse
         self._settings = {**cluster.home.spec.config, "verify_read_only": 1}
         self._started = 0
+        self._keeps_cluster = False
         signature = inspect.signature(lifecycle._begin)
         pack = packaging.pack_environment
         vars(lifecycle).update(
@@ -61,6 +62,9 @@ class Sessions:
             ),
         )
         vars(packaging).update(pack_environment=lambda core, own: pack(core, self._simulated_environment(own)))
+
+    def on_driver_restarted(self) -> None:
+        self._keeps_cluster = self._started == 1
 
     def _begin(
         self,
@@ -76,7 +80,9 @@ class Sessions:
         check_new_node(new_node)
         if runtime_env is not None:
             runtime_env = check_environment(self._simulated_environment(runtime_env))
-        if address in (None, "local") or not self._started:
+        if self._keeps_cluster:
+            self._keeps_cluster = False
+        elif address in (None, "local") or not self._started:
             self._stop_cluster()
             self._start_cluster(node_spec(new_node, system_config), any(new_node[name] for name in _RESOURCES))
         node = self._cluster.home.node

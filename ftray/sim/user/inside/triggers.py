@@ -77,7 +77,10 @@ class FaultTriggers:
         injector: Injector,
         faults: Sequence[Trigger],
         on_user_process: Callable[[Process], None],
+        restart_driver: Callable[[], Process | None],
     ) -> None:
+        """`restart_driver` returns the driver that it has killed, or None if the program is not in a session."""
+        self._restart_driver = restart_driver
         self.fired: list[_Fired] = []
         self.spared: dict[str, None] = {}
         self.excuse = ""
@@ -99,6 +102,10 @@ class FaultTriggers:
 
     # --- aiming -------------------------------------------------------------------------------------------------------
 
+    def is_aimed_at(self, task_id: bytes) -> bool:
+        call = self.calls.by_id.get(task_id)
+        return call is not None and any((each.name, each.call) == (call.name, call.number) for each in self._waiting)
+
     def _on_moment(self, call: Call, moment: Moment, what: str) -> None:
         process = call.process
         assert process is not None
@@ -113,6 +120,9 @@ class FaultTriggers:
                     sleep(fault.delay_ms / 1000.0)  # The fault comes before the thread's next step.
 
     def _fire(self, fault: Trigger, call: Call, process: Process, what: str) -> None:
+        if fault.kind == Kind.KILL_DRIVER:
+            self._fire_at_driver(fault, call, what)
+            return
         host = next((each for each in self._cluster.nodes if each.machine is process.machine and each.running), None)
         if not process.alive or call.process is not process:
             return
@@ -130,10 +140,19 @@ class FaultTriggers:
         text = f"{self._describe(fault, host, hosts)} {self._when(fault, call, what)}"
         halfway = fault.moment in ("write", "yield", "during") and not call.ran
         hit = Hit(text, self._callees(call, victims), fault.kind.target != "worker", halfway)
-        self.fired.append(_Fired(fault, hit, call, victims))
-        self.last_ms = self._sim.now_ms
-        self._sim.note(f"FAULT {fault.number}: {text}")
+        self._record(_Fired(fault, hit, call, victims))
         self._inject(fault, other, process, host, hosts, victims)
+
+    def _fire_at_driver(self, fault: Trigger, call: Call, what: str) -> None:
+        if (killed := self._restart_driver()) is not None:
+            text = f"the driver was killed {self._when(fault, call, what)}, and started again"
+            self._record(_Fired(fault, Hit(text, driver=True), call, [killed]))
+            self.recovered_ms = max(self.recovered_ms, self.last_ms + RECOVERY_MS)
+
+    def _record(self, fired: _Fired) -> None:
+        self.fired.append(fired)
+        self.last_ms = self._sim.now_ms
+        self._sim.note(f"FAULT {fired.fault.number}: {fired.hit.text}")
 
     def _inject(
         self, fault: Trigger, other: int, process: Process, host: Host | None, hosts: list[Host], victims: list[Process]
