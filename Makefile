@@ -36,6 +36,7 @@ LOCK := .venv-lock
 FUZZ := .venv-fuzz
 DOCS := .venv-docs
 MERMAID := .ci/manual/node_modules
+AZURITE := .ci/azurite/node_modules
 COMPARISONS := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
@@ -79,13 +80,13 @@ test-long: $(DEV) ## further variants of slow tests, for which CI has no time
 install-external: $(EXTERNAL) install-programs ## only install what test-external needs, but Chromium and Prometheus
 
 # Leaves $(VENV) alone, so it may run beside another target.
-install-programs: $(RAY)/.installed-ray
+install-programs: $(RAY)/.installed-ray $(AZURITE)/.package-lock.json
 	@if command -v micromamba >/dev/null; then .ci/install-conda-packages $(CURDIR)/$(CONDA)/seaweedfs $(SEAWEEDFS); \
 	else echo "micromamba is not on PATH, so SeaweedFS is not installed: the S3 tests are skipped unless 'weed' is on PATH"; fi
 
-# Ray, browsers and S3 clients contact other hosts by themselves, so they get no network.
-test-external: install-external ## tests with other programs: Chromium, Ray's job client, Prometheus, S3 (PYTEST_ARGS selects)
-	PATH="$$PATH:$(CURDIR)/$(CONDA)/seaweedfs/bin" FTRAY_RAY_PYTHON=$(CURDIR)/$(RAY)/bin/python \
+# Ray, browsers and the clients of object stores contact other hosts by themselves, so they get no network.
+test-external: install-external ## tests with other programs: Chromium, Ray's job client, Prometheus, object stores (PYTEST_ARGS selects)
+	PATH="$$PATH:$(CURDIR)/$(CONDA)/seaweedfs/bin:$(CURDIR)/$(AZURITE)/.bin" FTRAY_RAY_PYTHON=$(CURDIR)/$(RAY)/bin/python \
 	    .ci/loopback-only $(VENV)/bin/python $(PYTEST) tests/external
 
 install-conda: ## only install what test-conda needs
@@ -179,7 +180,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(AZURITE) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -244,8 +245,8 @@ $(DOCS)/.installed-docs: .ci/lock/docs.txt
 	@touch $@
 
 # Without npm the site shows its diagrams as text.
-$(MERMAID)/.package-lock.json: .ci/manual/package-lock.json
-	@if command -v npm >/dev/null; then cd .ci/manual && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error; fi
+.ci/%/node_modules/.package-lock.json: .ci/%/package-lock.json
+	@if command -v npm >/dev/null; then cd .ci/$* && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error; fi
 
 # Without dependencies, since the lock lists them all and departs from what some packages declare (see .ci/libraries).
 $(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt $(wildcard .ci/libraries/rays/*.txt)

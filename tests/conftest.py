@@ -16,7 +16,7 @@ from support.plugins import hypothesis_profiles, module_selection, required_test
 
 collect_ignore = ["external"]  # Its tests have targets of their own, such as `make test-external`.
 
-pytest.register_assert_rewrite("support.simulated")
+pytest.register_assert_rewrite("support.simulated", "support.storage_contract")
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.

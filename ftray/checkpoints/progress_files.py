@@ -2,7 +2,8 @@
 
 Role: shell, in the driver. A user call has one file with all its keys, which each save replaces. As with results, a
 file that cannot be read is a miss, and one that cannot be written is no error: the value is still safe while the job
-runs. A file is read a part at a time, so it needs no room at the keeper.
+runs. A file is read a part at a time, so it needs no room at the keeper. Where the storage limits the rate of
+writes to one file, the file may lag behind the last save by that interval.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from functools import partial
 from xxhash import xxh3_128
 
 from ftray.checkpoints import formats
+from ftray.checkpoints.deadlines import ANSWER_S
 from ftray.checkpoints.directory import Directory, cause_of
 from ftray.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError
+from ftray.checkpoints.pacing import PacedChanges
 from ftray.tasks.progress_values import KEYED
 from ftray.wire.progress_queries import PART_BYTES, Checkpoint
 
@@ -42,8 +45,15 @@ class ProgressFiles:
     def __init__(self, directory: Directory) -> None:
         self._storage = directory.bounded
         self._warn = directory.warn
+        self._changes = PacedChanges(directory.storage.rewrite_interval_s)
+
+    def close(self) -> None:
+        self._changes.finish(ANSWER_S)
 
     def write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None:
+        self._changes.submit(_name(checkpoint, call), partial(self._write, checkpoint, call, parts))
+
+    def _write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None:
         header = KEYED_HEADER if parts[0].startswith(KEYED) else formats.header(PROGRESS_MAGIC)
         try:
             self._storage.write(_name(checkpoint, call), (header, _digest(parts), *parts))
@@ -83,5 +93,9 @@ class ProgressFiles:
         return data
 
     def delete(self, checkpoint: Checkpoint, call: str) -> None:
+        name = _name(checkpoint, call)
+        self._changes.submit(name, partial(self._delete, name))
+
+    def _delete(self, name: str) -> None:
         with suppress(OSError):
-            self._storage.call(partial(self._storage.storage.delete, _name(checkpoint, call)))
+            self._storage.call(partial(self._storage.storage.delete, name))

@@ -49,6 +49,7 @@ class Checkpoints:
         self._calls_told: set[tuple[bytes, bytes]] = set()
         self._bookkeeper: Bookkeeper | None = None
         self._handoff: Handoff | None = None
+        self._progress_files: ProgressFiles | None = None
         self._service: CheckpointService | None = None
 
     def join(
@@ -68,7 +69,8 @@ class Checkpoints:
                 self._handoff = handoff = Handoff(runtime)
                 self._service = None if store is None else CheckpointService(runtime.reactor, handoff, store)
                 self.large_values.own = None if store is None else (job, store)
-                core.progress_keeper.files = None if store is None else ProgressFiles(store.directory)
+                self._progress_files = None if store is None else ProgressFiles(store.directory)
+                core.progress_keeper.files = self._progress_files
                 self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
                 self._first_identities = Identities(runtime, core.objects, handoff, hash_first)
                 self._bookkeeper = None if self._service is None else Bookkeeper(runtime.reactor, self._service)
@@ -125,6 +127,8 @@ class Checkpoints:
             self.witness.watcher.close()
         if self._bookkeeper is not None:
             self._bookkeeper.summarize()
+        if self._progress_files is not None:
+            self._progress_files.close()
         if self._service is not None:
             self._service.close()
         if self._handoff is not None:

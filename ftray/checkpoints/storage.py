@@ -2,6 +2,8 @@
 
 Role: shell. All methods raise OSError, and may block for as long as the server does (see `deadlines.py`). What `write`
 and `append` have written is durable when they return. A `write` that fails leaves an earlier file of that name intact.
+A missing file or bucket is a FileNotFoundError, and a refusal is a PermissionError. `tests/support/storage_contract.py`
+holds each back end to these rules.
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ class Storage(Protocol):
     """Whether `append` works, and small reads are cheap."""
     concurrency: int
     """How many requests are worth making at once."""
+    rewrite_interval_s: float
+    """The least time between two changes of one file. The server delays or refuses an earlier one."""
 
     def create(self) -> None:
         """Creates the directory if it needs that. Never creates a bucket."""
@@ -44,7 +48,7 @@ class Storage(Protocol):
         """Fewer bytes only at the file's end."""
 
     def write(self, name: str, chunks: Chunks) -> None:
-        """Creates or replaces a file."""
+        """Creates or replaces a file. Only a file with progress is ever written again with other content."""
 
     def append(self, name: str, offset: int, data: bytes) -> None: ...
 
@@ -71,6 +75,7 @@ def _write_at(fd: int, offset: int, chunks: Chunks) -> None:
 class Folder:
     appends = True
     concurrency = 1
+    rewrite_interval_s = 0.0
 
     def __init__(self, path: str) -> None:
         self.location = path

@@ -3,13 +3,15 @@
 Role: shell; implements `storage.Storage`.
 
 Rules
-- Only paths below the directory are touched, so a role that is limited to that prefix works, and no bucket is created.
+- Only paths below the directory are needed, so a role that is limited to that prefix works, and no bucket is created.
 - fsspec's cached listings are not used: they are stale, and `info` scans them.
 - After a refusal the client is replaced, since it keeps its credentials even when their file has been renewed.
+- Outside object stores, a file that may replace another is written under a temporary name.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -19,8 +21,10 @@ from importlib import import_module
 from typing import Any
 
 from ftray import system
-from ftray.checkpoints.formats import temporary_name
+from ftray.checkpoints.client_errors import RANGE_NOT_SATISFIABLE, as_os_error, http_status
+from ftray.checkpoints.formats import PROBE_NAME, temporary_name
 from ftray.checkpoints.outages import is_about_credentials
+from ftray.checkpoints.pacing import RecentChanges
 from ftray.checkpoints.storage import Chunks, Stat, shown
 from ftray.exceptions import CheckpointError
 from ftray.requirements import hide_credentials
@@ -29,6 +33,8 @@ OBJECT_STORES = frozenset(("s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oci
 """The file systems that have no directories, and in which an object appears whole or not at all."""
 ONE_CONNECTION = frozenset(("ftp", "sftp", "ssh", "zip", "tar"))
 """The clients of these file systems cannot serve two threads at once."""
+GCS_REWRITE_INTERVAL_S = 1.0
+"""Google Cloud Storage refuses more frequent writes of one object."""
 CONCURRENCY = 32
 PIECE_BYTES = 16 << 20
 """A larger file is sent in pieces, instead of being copied whole."""
@@ -62,6 +68,8 @@ class Url:
         self._is_object_store = not protocols.isdisjoint(OBJECT_STORES)
         self.concurrency = CONCURRENCY if protocols.isdisjoint(ONE_CONNECTION) else 1
         self._turn: AbstractContextManager[Any] = system.RLock() if self.concurrency == 1 else nullcontext()
+        self.rewrite_interval_s = 0.0 if protocols.isdisjoint(("gs", "gcs")) else GCS_REWRITE_INTERVAL_S
+        self._recent_writes = RecentChanges(self.rewrite_interval_s)
         self._refused = False
         self._renewed_s = system.monotonic()
 
@@ -78,11 +86,11 @@ class Url:
             with self._turn:
                 yield self._fs
         except Exception as error:
-            if self._is_object_store and (is_exiting or is_about_credentials(error)):  # Exit closes clients.
-                self._refused = True
-            if isinstance(error, OSError):
+            if self._is_object_store and (is_exiting or is_about_credentials(as_os_error(error))):
+                self._refused = True  # The interpreter's exit closes clients.
+            if as_os_error(error) is error:
                 raise
-            raise OSError(hide_credentials(f"{type(error).__name__}: {error}")) from error
+            raise as_os_error(error) from error
 
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}"
@@ -98,12 +106,23 @@ class Url:
             try:
                 found = fs.ls(self._root, detail=True)
             except FileNotFoundError as error:
-                if "s3" not in fs.protocol or error.__cause__ is not None:
+                if not self._has_bucket(fs, error):
                     raise
-                return {}  # The server has not complained, so the bucket exists and the prefix is empty.
+                return {}
             finally:
                 fs.invalidate_cache(self._root)
             return {info["name"].rpartition("/")[2]: _stat_of(info) for info in found}
+
+    def _has_bucket(self, fs: Any, error: FileNotFoundError) -> bool:
+        """Whether a listing has failed only because no object has the directory's prefix."""
+        if "s3" in fs.protocol:
+            return error.__cause__ is None  # The server has not complained.
+        if not self._is_object_store or "memory" in fs.protocol:
+            return False
+        try:
+            return bool(fs.exists(self._root.lstrip("/").partition("/")[0]))
+        except Exception:  # The role may be limited to the prefix.
+            return True
 
     def stat(self, name: str) -> Stat:
         with self._client() as fs:
@@ -112,29 +131,43 @@ class Url:
 
     def read(self, name: str, offset: int, count: int) -> bytes:
         with self._client() as fs:
-            return bytes(fs.cat_file(self._path(name), start=offset, end=offset + count)) if count else b""
+            try:
+                return bytes(fs.cat_file(self._path(name), start=offset, end=offset + count)) if count else b""
+            except Exception as error:
+                if http_status(error) != RANGE_NOT_SATISFIABLE:
+                    raise
+                return b""
 
     def write(self, name: str, chunks: Chunks) -> None:
+        if not self.rewrite_interval_s or name.endswith(".progress"):
+            self._write(name, chunks)
+        elif not self._recent_writes.remaining_s(name):  # Equal results have one file, for example.
+            self._write(name, chunks)
+            self._recent_writes.add(name)
+
+    def _write(self, name: str, chunks: Chunks) -> None:
+        path = self._path(name)
         with self._client() as fs:
-            if self._is_object_store or not name.endswith(".value"):  # only a value may have been written before
-                _write(fs, self._path(name), chunks)
+            if self._is_object_store or name.endswith(".log") or name == PROBE_NAME:  # Readers expect logs to be cut.
+                _write(fs, path, chunks)
                 return
             temporary = self._path(temporary_name(name, system.urandom(8)))
             try:
                 _write(fs, temporary, chunks)
-                fs.mv(temporary, self._path(name))
+                _rename(fs, temporary, path)
             except Exception as error:
                 with suppress(Exception):
                     fs.rm_file(temporary)
                 if not isinstance(error, NotImplementedError):
                     raise
-                if not fs.exists(self._path(name)):  # the back end cannot rename
-                    _write(fs, self._path(name), chunks)
+                if name.endswith(".progress") or not fs.exists(path):  # The back end cannot rename.
+                    _write(fs, path, chunks)
 
     def append(self, name: str, offset: int, data: bytes) -> None:
         raise OSError("files at a URL cannot be appended to")
 
     def delete(self, name: str) -> None:
+        self._recent_writes.clear()
         with self._client() as fs:
             try:
                 fs.rm_file(self._path(name))  # `rm` is a bulk request on S3, whose refusals s3fs drops
@@ -144,6 +177,7 @@ class Url:
     def discard(self, names: Sequence[str]) -> None:
         if not self._is_object_store or any(each in self._root for each in "*?["):  # `rm` expands patterns
             raise OSError("files here cannot be deleted in bulk")
+        self._recent_writes.clear()
         with self._client() as fs:
             fs.rm([self._path(name) for name in names])
 
@@ -199,6 +233,19 @@ def _stat_of(info: dict[str, Any]) -> Stat:
     modified = info.get("mtime") or info.get("LastModified") or info.get("last_modified")
     modified_s = modified.timestamp() if isinstance(modified, datetime) else modified
     return Stat(info.get("size") or 0, int(modified_s * 1e9) if isinstance(modified_s, int | float) else 0)
+
+
+def _rename(fs: Any, source: str, target: str) -> None:
+    """Replaces the target atomically if the back end can. SMB refuses that, and WebHDFS ignores the request."""
+    try:
+        fs.mv(source, target)
+        if not fs.exists(source):
+            return
+    except OSError as error:
+        if not (isinstance(error, FileExistsError) or error.errno == errno.EEXIST):
+            raise
+    fs.rm(target)
+    fs.mv(source, target)
 
 
 def _write(fs: Any, path: str, chunks: Chunks) -> None:

@@ -13,6 +13,7 @@ import pytest
 import s3fs
 from support.processes import Driver, run_driver, wait_until
 from support.s3_server import BUCKET, WEED, Proxy, environment, seaweedfs, set_identity
+from support.storage_contract import BucketContract
 
 import ftray
 from ftray.checkpoints import merging
@@ -95,6 +96,18 @@ def bucket(server, tmp_path, monkeypatch):
     without_own_settings(monkeypatch, environment(bucket.proxy.endpoint, "limited", tmp_path))
     yield bucket
     bucket.proxy.close()
+
+
+class TestS3(BucketContract):
+    @pytest.fixture
+    def location(self, bucket):
+        bucket.become("user")
+        s3fs.S3FileSystem.clear_instance_cache()
+        return bucket.url
+
+    @pytest.fixture
+    def forbid(self, bucket):
+        return lambda: setattr(bucket.proxy, "fault", (403, "AccessDenied"))
 
 
 def about_storage(caplog):

@@ -26,6 +26,7 @@ class FakeBucket:
 
     location = "fake://bucket/job"
     appends = False
+    rewrite_interval_s = 0.0
     concurrency = 4
 
     def __init__(self, files=None):

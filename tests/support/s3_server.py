@@ -110,7 +110,7 @@ def seaweedfs(folder):
 
 
 class Proxy:
-    """`fault` is None, "reset", "hang", or the status and code of an S3 error. `only` limits it to some verbs."""
+    """`fault` is None, "reset", "hang", or the status and code of an error. `only` limits it to some verbs."""
 
     def __init__(self, port):
         self._fault = None
