@@ -50,6 +50,9 @@ class Escapes(RuleBasedStateMachine):
     def unfinished(self, task_id):
         return None
 
+    def is_child(self, object_id):
+        return False
+
     def is_handle(self, object_id):
         return False
 

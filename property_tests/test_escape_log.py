@@ -48,6 +48,9 @@ class Records(RuleBasedStateMachine):
     def unfinished(self, task_id):
         return self.tasks.get(task_id)
 
+    def is_child(self, object_id):
+        return False
+
     def is_handle(self, object_id):
         return False
 

@@ -21,7 +21,7 @@ from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.calls import actor_facts
 from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts
-from ftray.api.calls.adoption import have_adopted
+from ftray.api.calls.adoption import complete_adoption, have_adopted
 from ftray.api.calls.arguments import pack, serialize_code
 from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import (
@@ -248,6 +248,8 @@ class ActorClass(Makes[T, P]):
             if found is not None:
                 return found
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
+        if creation.adopted:
+            complete_adoption(core, register)
         if core.runtime.outbox is not None:
             constructor = TaskRecord(
                 actor_id,

@@ -452,6 +452,23 @@ class ReferenceTable:
             if (is_held(entry) or entry.guards) and self.entries.get(object_id) is entry
         ]
 
+    def take_over(self, object_id: bytes, value: bytes) -> None:
+        """Makes this process the owner of a `LOST` object, whose small value it knows."""
+        entry = self.entries[object_id]
+        assert entry.owner is not None and entry.registration == LOST
+        ids = self._borrowed_from[entry.owner]
+        ids.discard(object_id)
+        if not ids:
+            del self._borrowed_from[entry.owner]
+        for token in entry.guards or ():
+            (self._tasks[token] or {}).pop(object_id)
+        entry.guards = None
+        entry.owner = None
+        entry.owner_endpoint = ""
+        entry.registration = COVERED
+        entry.state = INLINE
+        entry.value = value
+
     # Queries
 
     def borrowers(self) -> set[bytes]:

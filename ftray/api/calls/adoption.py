@@ -7,27 +7,23 @@ object still belongs to its creator, or the creator's successor, which ends it w
 
 from __future__ import annotations
 
-from functools import partial
-
 import msgspec
 
 from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.gcs.state.commands import RegisterActor
-from ftray.gcs.state.tables import JobState, Table
+from ftray.gcs.state.commands import JobKvPut, RegisterActor
+from ftray.gcs.state.namespaces import SOLE_PARENTS
+from ftray.gcs.state.tables import Table
+from ftray.ids import return_id
 from ftray.wire.messages import ActorCreation
 from ftray.worker.core import Core
+from ftray.worker.runtime.waiting import Answer, Callback
 
 
 def have_adopted(core: Core, parent_id: bytes, creation: ActorCreation, register: RegisterActor) -> RegisterActor:
     """The registration for a child of the durable actor in this process. Marks `creation` if it is adopted."""
-    read = partial(ask_gcs, core, "the creation of an actor", core.gcs.client.read)
-    parent = read(Table.ACTORS, parent_id)
+    parent = ask_gcs(core, "the creation of an actor", core.gcs.client.read, Table.ACTORS, parent_id)
     if parent is None:
         return register
-    if parent.detached:
-        job = read(Table.JOBS, register.job_id)
-        if job is None or job.state is JobState.FINISHED:  # the GCS takes no more detached actors of this job
-            return register
     creation.adopted = True
     if register.name and not register.get_if_exists and core.runtime.outbox is not None:
         core.runtime.outbox.before_creating(register.actor_id, register.name)
@@ -35,3 +31,25 @@ def have_adopted(core: Core, parent_id: bytes, creation: ActorCreation, register
     return msgspec.structs.replace(
         register, owner_worker_id=parent.owner_worker_id, owner_node_id=node_id, detached=parent.detached
     )
+
+
+def complete_adoption(core: Core, register: RegisterActor) -> None:
+    """Waits until a crash of this process would neither lose a new child, nor leave it running without a handle.
+
+    It does not wait for a constructor's arguments, which may depend on the running method."""
+    runtime = core.runtime
+    assert core.worker_state is not None
+    child_id = register.actor_id
+    handle_id = return_id(child_id, 0)
+    if register.detached:
+        parent = JobKvPut(register.job_id, SOLE_PARENTS, child_id, core.worker_state.actor_id)
+        ask_gcs(core, "the creation of an actor", core.gcs.command, parent)
+    registered = Answer()
+    with runtime.lock:
+        if runtime.states.is_pending(handle_id) and child_id not in core.actors.creation.waiting:
+            core.objects.add_waiter(handle_id, runtime.entries[handle_id], Callback(lambda *_: registered.give(None)))
+        else:
+            registered.give(None)
+    core.gcs.wait(registered, "the creation of an actor")
+    if runtime.escapes is not None:
+        runtime.escapes.wait([handle_id])

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from typing import Any
 
+from ftray.durable.actor.children import ChildHandles
 from ftray.durable.actor.commits import Committer
 from ftray.durable.log.records import DurableLog, SavedValue
 from ftray.exceptions import FtrayError
@@ -50,7 +51,9 @@ class LogReferences:
         actors: Container[bytes],
         saves_values: bool,
         class_name: str,
+        children: ChildHandles,
     ) -> None:
+        self._children = children
         self._runtime = runtime
         self._objects = objects
         self._log = content
@@ -145,6 +148,7 @@ class LogReferences:
                 return
             unsaved = self._request_values(new, on_ready)
             self._commits.keep(new, wait)  # An owner answers in order, so the values that it has are here by now.
+            self._children.on_kept(ref for ref in new if task_id_of(ref.binary()) in self._actors)
             with self._runtime.lock:
                 ready, self._ready = self._ready, {}
             for object_id in dict.fromkeys((*unsaved, *ready)):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from ftray import system
 from ftray.durable.actor.callers import Callers
+from ftray.durable.actor.children import ChildHandles
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
 from ftray.durable.actor.early_arguments import EarlyArguments
 from ftray.durable.actor.keyed_calls import SHARE_OF_STATE_BUDGET, KeyedCalls
@@ -96,7 +97,8 @@ def start_durable(
     commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)
     runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
     callers = Callers(runtime, log, commits, liveness, gcs)
-    references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
+    children = ChildHandles(runtime, gcs, actors.creation, kept, state.actor_id)
+    references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name, children)
     runtime.outbox = outbox = Outbox(
         runtime,
         calls,

@@ -162,6 +162,13 @@ class KeptReferences:
             self._unconfirmed[request := object()] = owner
             self._ask(request, object_ids)
 
+    def __contains__(self, ref: ObjectRef[Any]) -> bool:
+        return ref.binary() in self._uses
+
+    def on_taken_over(self, ref: ObjectRef[Any]) -> None:
+        """Keeps an object at this process, which has replaced its dead owner."""
+        self._own.change(self._keeper, [ref.binary()], [], _ignored)
+
     def when_confirmed(self, callback: Callable[[], None]) -> None:
         self._waiting.append(callback)
         self._wake()

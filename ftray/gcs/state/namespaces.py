@@ -202,6 +202,13 @@ HANDLES = _declare(
     lifetime=Lifetime.ACTOR,
     restore=Restore.WITH_ACTOR,
 )
+SOLE_PARENTS = _declare(
+    "ftray.parents.1",
+    key="id of an actor that a detached durable actor has created, and no other has kept",
+    value="id of its creator",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_ACTOR,
+)
 # Clients get the records of actors without their field `creation`, and read it here if they need it.
 CREATIONS = _declare(
     "ftray.creations",

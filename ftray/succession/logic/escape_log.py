@@ -68,6 +68,8 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     """The owner of a borrowed object, and its endpoint. The record of such an object has nothing else."""
     evicted: bool = False
     """Whether the object's lineage was evicted for lack of space."""
+    is_child: bool = False
+    """Whether it is the handle object of a durable actor's child, which only a successor can end."""
 
 
 class Arguments(msgspec.Struct, array_like=True):
@@ -82,6 +84,7 @@ class Owner(Protocol):
 
     def unfinished(self, task_id: bytes) -> TaskRecord | None: ...
     def is_handle(self, object_id: bytes) -> bool: ...
+    def is_child(self, object_id: bytes) -> bool: ...
     def function(self, function_id: bytes) -> bytes | None: ...
     def packed_error(self, error: object) -> bytes: ...
     def copies_of(self, object_id: bytes) -> int: ...
@@ -222,8 +225,10 @@ class EscapeLog:
             if entry.contains:
                 record.contains = entry.contains
                 left += entry.contains
-            if entry.borrowers and (keepers := owner.keepers_of(entry)):
-                record.keepers = keepers
+            if entry.borrowers:
+                record.keepers = owner.keepers_of(entry)
+            record.is_child = owner.is_child(object_id)
+            if record.keepers or record.is_child:
                 self._kept.add(object_id)
             elif self._kept:
                 self._kept.discard(object_id)
@@ -393,7 +398,8 @@ def _reachable(
     decoded: _Records, only_kept: bool
 ) -> tuple[dict[bytes, ObjectRecord], dict[BinaryTaskId, PackedTask], dict[BinaryTaskId, list[bytes]]]:
     """Returns the objects and tasks that the successor needs, and the pending or stored results of each task."""
-    left = [x for x, each in decoded.objects.items() if each.lender is None and (each.keepers or not only_kept)]
+    owned = ((x, each) for x, each in decoded.objects.items() if each.lender is None)
+    left = [x for x, each in owned if each.keepers or each.is_child or not only_kept]
     left += [x for each in decoded.actors.values() for x in each.holds]
     objects: dict[bytes, ObjectRecord] = {}
     tasks: dict[BinaryTaskId, PackedTask] = {}

@@ -349,6 +349,9 @@ class Escapes:
     def is_handle(self, object_id: bytes) -> bool:
         return object_id[16:] == INDEX0 and object_id[:16] in self._actors and object_id[:16] not in self._adopted
 
+    def is_child(self, object_id: bytes) -> bool:
+        return object_id[:16] in self._adopted
+
     def function(self, function_id: bytes) -> bytes | None:
         return self._functions.code_to_save(function_id)
 

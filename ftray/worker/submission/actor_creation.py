@@ -18,7 +18,7 @@ import msgspec
 
 from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableError
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorOutOfScope, KillActor, KvDelete, RegisterActor
-from ftray.gcs.state.namespaces import HANDLES
+from ftray.gcs.state.namespaces import HANDLES, SOLE_PARENTS
 from ftray.gcs.state.tables import Code
 from ftray.ids import RETURN_INDEX, TASK_ID_BYTES
 from ftray.ownership.objects import FAILED, INLINE, PENDING
@@ -308,6 +308,8 @@ class ActorCreator:
             end: ActorOutOfScope | KillActor = ActorOutOfScope(actor_id, self._runtime.worker_id)
             if detached is not None:
                 end = KillActor(actor_id, True, OUT_OF_SCOPE) if detached else ActorOutOfScope(actor_id)
+            if detached:
+                self._gcs.command(KvDelete(SOLE_PARENTS, actor_id), lambda result: None)
             if calls.state != DEAD:
                 self._gcs.command(end, lambda result: None)
             self._exports.pop(actor_id, None)  # The GCS ends the actor before it deletes the class.
@@ -323,6 +325,11 @@ class ActorCreator:
             if entry.owner is None and entry.state is INLINE and entry.value in ADOPTED:
                 self._actors.watch(object_id[:TASK_ID_BYTES], "")
                 self._note_adopted(object_id[:TASK_ID_BYTES], bool(ADOPTED.index(entry.value)))
+
+    def take_over(self, actor_id: bytes) -> None:
+        """Makes this process responsible for ending the child of a detached actor, whose handle has lost its owner."""
+        self._runtime.table.take_over(actor_id + INDEX0, ADOPTED[True])
+        self._note_adopted(actor_id, True)
 
     def _note_adopted(self, actor_id: bytes, detached: bool) -> None:
         self.owned.add(actor_id)
