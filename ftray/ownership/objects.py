@@ -45,6 +45,7 @@ TRANSITIONS: Final = {
     "fail": (PENDING, (FAILED,)),
     "mark_lost": (IN_STORE, (PENDING,)),
     "relocate": (IN_STORE, (IN_STORE,)),
+    "revive": (FAILED, (INLINE,)),
     "substitute": (INLINE, (INLINE,)),
 }
 _RESOLVABLE: Final = TRANSITIONS["resolve"][0]
@@ -116,6 +117,12 @@ class ObjectTable:
         entry.state = FAILED
         if wake:
             self.wake(object_id, entry)
+
+    def revive(self, object_id: bytes, entry: Entry, value: bytes) -> None:
+        """Gives an object that has failed with its owner the small value that its new owner knows."""
+        _check("revive", object_id, entry)
+        entry.value = value
+        entry.state = INLINE
 
     def mark_lost(self, object_id: bytes, entry: Entry) -> Location:
         """Makes a stored object pending again, and returns where it was."""

@@ -452,8 +452,8 @@ class ReferenceTable:
             if (is_held(entry) or entry.guards) and self.entries.get(object_id) is entry
         ]
 
-    def take_over(self, object_id: bytes, value: bytes) -> None:
-        """Makes this process the owner of a `LOST` object, whose small value it knows."""
+    def take_over(self, object_id: bytes) -> None:
+        """Makes this process the owner of a `LOST` object."""
         entry = self.entries[object_id]
         assert entry.owner is not None and entry.registration == LOST
         ids = self._borrowed_from[entry.owner]
@@ -466,8 +466,6 @@ class ReferenceTable:
         entry.owner = None
         entry.owner_endpoint = ""
         entry.registration = COVERED
-        entry.state = INLINE
-        entry.value = value
 
     # Queries
 

@@ -42,7 +42,7 @@ from ftray.succession.logic.snapshot import (
     release_own_references,
     restore_objects,
 )
-from ftray.succession.worker.escapes import Escapes
+from ftray.succession.worker.escapes import EXIT_WAIT_S, Escapes
 from ftray.succession.worker.successor import Successor
 from ftray.tasks.dispatch import TaskDispatcher
 from ftray.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
@@ -54,6 +54,7 @@ from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import PeerChannel, Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import block
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
@@ -112,6 +113,8 @@ class OwnershipTransfer:
             self._runtime.process_releases()
             self._send_state(link, callers(), keeps_pins)
             self._runtime.flush()
+        if (answer := self._actors.creation.last_child_ended) is not None:  # This process's exit would not end it.
+            block(self._runtime.reactor, answer.waiter, EXIT_WAIT_S)
 
     def _send_state(self, link: Link, callers: list[PeerHello], keeps_pins: bool) -> None:
         actors = self._inherited_actors()

@@ -89,6 +89,8 @@ class ActorCreator:
         self.adopted: dict[bytes, bool] = {}
         """The actors in `owned` that have another owner in the GCS (`api/calls/adoption.py`) -> whether they are
         detached there."""
+        self.last_child_ended: Answer | None = None
+        """The GCS's reply to the latest command that ends an adopted actor."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
         self.recipes: dict[bytes, Recipe] = {}
@@ -311,7 +313,10 @@ class ActorCreator:
             if detached:
                 self._gcs.command(KvDelete(SOLE_PARENTS, actor_id), lambda result: None)
             if calls.state != DEAD:
-                self._gcs.command(end, lambda result: None)
+                answer = Answer()
+                self._gcs.command(end, answer.give)
+                if detached is not None:
+                    self.last_child_ended = answer
             self._exports.pop(actor_id, None)  # The GCS ends the actor before it deletes the class.
             return True
         if self.follows(actor_id) and calls.state != DEAD:
@@ -328,7 +333,10 @@ class ActorCreator:
 
     def take_over(self, actor_id: bytes) -> None:
         """Makes this process responsible for ending the child of a detached actor, whose handle has lost its owner."""
-        self._runtime.table.take_over(actor_id + INDEX0, ADOPTED[True])
+        handle_id = actor_id + INDEX0
+        self._runtime.table.take_over(handle_id)
+        if (entry := self._runtime.entries[handle_id]).state is FAILED:
+            self._runtime.states.revive(handle_id, entry, ADOPTED[True])
         self._note_adopted(actor_id, True)
 
     def _note_adopted(self, actor_id: bytes, detached: bool) -> None:
