@@ -176,7 +176,10 @@ class OwnedState:
         escapes = self._runtime.escapes
         if self.leaves_pins() or (escapes is not None and escapes.rebuilding):
             return True
-        return bool(self._runtime.table.borrowers()) or self._actors.creation.may_restart_detached()
+        creation = self._actors.creation
+        if creation.adopted or (creation.last_child_ended is not None and self._gcs.client.has_commands()):
+            return True  # The hand-over ends the children that nobody else holds.
+        return bool(self._runtime.table.borrowers()) or creation.may_restart_detached()
 
     def _has_work(self) -> bool:
         """Whether something is under way that a successor would not continue."""
