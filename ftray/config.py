@@ -47,6 +47,7 @@ _SWITCHES = (
     "verify_read_only",
     "warn_of_deadlocks",
     "wait_for_devices",
+    "watch_checkpoint_files",
 )
 _MAY_BE_UNLIMITED = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
@@ -227,6 +228,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a placement group that has lost bundles never gives up its others for the repair of another group."""
     follow_edited_modules: int = 1
     """0: a notebook's workers are not replaced when a module is edited."""
+    watch_checkpoint_files: int = 1
+    """0: the files that checkpointed tasks use are neither recorded nor checked, so an edit reruns nothing."""
     held_state_memory_bytes: int = 0
     """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
 

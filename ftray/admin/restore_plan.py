@@ -28,6 +28,7 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.namespaces import (
+    ACTOR_RESTORES,
     AUTOSCALER,
     AUTOSCALER_SPEC_KEY,
     JOB_KEYS,
@@ -330,6 +331,8 @@ class _Planner:
             actor.creation,
         )
         if actor.actor_id in self._states:
+            moment = ascii((self._cluster.cluster_id, self._cluster.revision)).encode()
+            self._do(c.KvPut(ACTOR_RESTORES, actor.actor_id, hashlib.blake2b(moment, digest_size=8).digest()))
             register = c.RegisterRestoredActor(**msgspec.structs.asdict(register), where=actor.where)
         elif actor.where is not None:
             register = c.RegisterActorWhere(**msgspec.structs.asdict(register), where=actor.where)

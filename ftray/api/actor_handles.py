@@ -263,6 +263,8 @@ class ActorMethod(Method[P, R]):
         task.method = method.name
         task.idempotency_key = self._idempotency_key
         core.actors.submit(handle._ftray_calls, task, data)
+        if core.on_actor_call is not None and not method.facts.read_only:
+            core.on_actor_call(core, handle._ftray_calls.actor_id, handle._ftray_facts, task)
         if kept:
             kept.clear()
         if count == 1:

@@ -206,7 +206,7 @@ class RemoteFunction(Runs[F]):
             check_nodes(core, options.copies, self._what)
         submit = None
         if self._checkpointing is not None:
-            args, submit = self._checkpointing.prepare(context, args, kwargs)
+            context, args, submit = self._checkpointing.prepare(context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
         count = self._num_returns
         info = self._ftray_info

@@ -37,6 +37,7 @@ class Bookkeeper:
             "reused": ledger.on_reused,
             "call": ledger.on_call,
             "count": self.count,
+            "caveat": self._tally.add_caveat,
         }
 
     def request(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:

@@ -2,7 +2,7 @@
 
 Role: shell, under the runtime's lock unless noted. A call passes these steps:
 
-    identify its inputs -> look up its key -> check the record's evidence -> complete it from the record
+    identify its inputs -> look up its key -> check the record's evidence and footprint -> complete it from the record
                                            -> run it -> commit its results -> deliver them
 
 It is DEFERRED before it runs and RETURNED afterwards, and can be cancelled and listed like any task. A step that finds
@@ -21,6 +21,10 @@ import msgspec
 from ftray.checkpoints import formats, results
 from ftray.checkpoints.bookkeeper import Bookkeeper
 from ftray.checkpoints.fingerprint import combine
+from ftray.checkpoints.footprints import records as footprints
+from ftray.checkpoints.footprints.checks import FootprintChecks
+from ftray.checkpoints.footprints.records import Footprint
+from ftray.checkpoints.footprints.traces import Tracer
 from ftray.checkpoints.formats import Large, Record
 from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import HashRemotely, Identities, Identity
@@ -48,6 +52,7 @@ UNVERIFIED = (
     "and arguments are the same, even if modules, packages or variables that they have used are not. If those have "
     "changed, delete them with `ftray checkpoints delete`"
 )
+UNTRACED = "run under an earlier release of ftray, which recorded neither files nor calls of actors"
 
 
 class Key(NamedTuple):
@@ -72,6 +77,7 @@ class Function(NamedTuple):
     """If it has records of the first release."""
     history: History
     verdicts: Verdicts
+    checks: FootprintChecks
 
 
 class History(NamedTuple):
@@ -97,6 +103,8 @@ class Call:
     """The placeholder in `payload`."""
     identities: list[Identity] = field(default_factory=list)
     key: bytes = b""
+    footprint: Footprint = field(init=False)
+    """The footprint in its record."""
 
     task: TaskRecord = field(init=False)
     payload: bytes = field(init=False)
@@ -123,6 +131,7 @@ class CheckpointedCalls:
         first_identities: Identities,
         bookkeeper: Bookkeeper | None,
         on_large_result: Callable[[Call, list[bytes], bool], None],
+        tracer: Tracer,
     ) -> None:
         self._runtime = runtime
         self._job = job
@@ -136,6 +145,9 @@ class CheckpointedCalls:
         self._first_identities = first_identities
         self._bookkeeper = bookkeeper
         self._on_large_result = on_large_result
+        self._tracer = tracer
+        self._footprints: dict[bytes, list[Footprint]] = {}
+        """What the workers of each running call have sent."""
         self._profiled: set[str] = set()
         self._address = Address(runtime.worker_id, runtime.endpoint)
         self._running: dict[bytes, Call] = {}
@@ -172,11 +184,15 @@ class CheckpointedCalls:
             self._name(call, identities)
         assert self._store is not None
         record = None
+        holds = False
         try:
             record = self._store.lookup(call.function.name, call.key) if call.key else None
+            if record is not None and record.footprint:
+                call.footprint = footprints.decode(record.footprint)
+                holds = call.function.checks.obviously_holds(call.footprint)
         finally:
             with runtime.lock:
-                self._on_record(call, record)
+                self._on_record(call, record, holds)
                 if runtime.table.effects:
                     runtime.run_effects()
 
@@ -229,18 +245,24 @@ class CheckpointedCalls:
     def _is_deferred(self, call: Call) -> bool:
         return call.task.state is DEFERRED and not self._runtime.closed
 
-    def _on_record(self, call: Call, record: Record | None) -> None:
+    def _on_record(self, call: Call, record: Record | None, footprint_holds: bool = False) -> None:
         function = call.function
         if record is None:
             if function.first_key is not None and call.key and self._is_deferred(call):
                 self._look_up_first(call, function.first_key)
             else:
                 self._decide(call, None, function.history.why_missing)
-        elif (why := function.verdicts.known.get(record.evidence)) is not None:
+            return
+        why = function.verdicts.known.get(record.evidence)
+        if why is not None and (why or footprint_holds or not record.footprint):
             self._decide(call, record, why)
         elif self._is_deferred(call):
             self._tasks.table.park(call.task, DEFERRED, "waits until its stored result has been checked")
-            function.verdicts.request(record.evidence, partial(self._on_record, call, record))
+            if why is None:
+                function.verdicts.request(record.evidence, partial(self._on_record, call, record, footprint_holds))
+            else:
+                call.footprint = footprints.decode(record.footprint)
+                function.checks.request(call.footprint, partial(self._decide, call, record))
 
     def _look_up_first(self, call: Call, first: Key) -> None:
         """Looks a call up under the key of the first release. A result that is found there keeps that key as its
@@ -270,10 +292,22 @@ class CheckpointedCalls:
             return
         if not record.evidence:
             self._say("", "unverified", UNVERIFIED)
+        elif record.footprint is None:
+            self._add_caveats(call, [UNTRACED])
+        elif record.footprint:
+            footprint = call.footprint
+            if footprint.actors or footprint.caveats:
+                self._add_caveats(call, footprints.caveats_of(footprint))
+            if self._tracer.traces:
+                self._tracer.on_subtask(call.task.task_id, call.function.checks.site, footprint)
         self._tasks.table.move(call.task, ENDED)
         self._count(call, REUSED)
         self._resolve(call, record, ran=False)
         self._tasks.release(call.task)
+
+    def _add_caveats(self, call: Call, caveats: list[str]) -> None:
+        for caveat in caveats:
+            self._requests.send(self._job.driver, "caveat", (call.function.name, caveat), lambda result: None)
 
     def _count(self, call: Call, outcome: str) -> None:
         name = call.function.name
@@ -289,6 +323,7 @@ class CheckpointedCalls:
         """Starts a call that `TaskSubmitter.defer` has added."""
         if call.key:
             self._running[call.task.task_id] = call
+            self._footprints[call.task.task_id] = []
         self._submitter.start(call.task, call.payload)
 
     def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None:
@@ -310,7 +345,7 @@ class CheckpointedCalls:
         large = []
         self._identities.used.update(call.inputs)
         for object_id, value, payload, identity in zip(
-            object_ids, record.values, payloads, results.identities_of(call.key, record)
+            object_ids, record.values, payloads, _identities_of(call, record)
         ):
             if (entry := entries.get(object_id)) is not None and entry.state is PENDING:
                 self._identities.known[object_id] = identity
@@ -326,13 +361,32 @@ class CheckpointedCalls:
 
     # --- after it has run ---------------------------------------------------------------------------------------------
 
+    def on_footprint(self, task_id: bytes, site: bytes, content: bytes) -> None:
+        """A traced task, checkpointed or not, says what it has done. That of all its attempts counts."""
+        footprint = footprints.decode(content)
+        if task_id in self._footprints:
+            self._footprints[task_id].append(footprint)
+        self._tracer.on_subtask(task_id, site, footprint)
+
+    def _record_of(self, call: Call, payloads: list[bytes], sent: list[Footprint]) -> Record:
+        record = results.record_of(payloads)
+        record.footprint = b""
+        if sent:
+            call.footprint = footprint = footprints.for_record(sent)
+            record.footprint = footprints.encode(footprint)
+            if footprint.doubt:
+                self.warn(call.function.name, "footprint", footprint.doubt)
+        return record
+
     def on_failed(self, task: TaskRecord) -> None:
+        self._footprints.pop(task.task_id, None)
         self._running.pop(task.task_id, None)
 
     def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool:
         """A task has returned: one small value, or what `message` says. True if its results are delivered from here,
         once they are durable."""
         call = self._running.pop(task.task_id, None)
+        sent = self._footprints.pop(task.task_id, [])
         if LOADER_NAME in (payload := bytes(payload)):
             self._spares.adopt(task, message, payload)
         if call is None or task.cancelled:
@@ -341,7 +395,7 @@ class CheckpointedCalls:
         if payloads is None or not self._are_storable(call, payloads):
             return False
         call.task = task
-        record = results.record_of(payloads)
+        record = self._record_of(call, payloads, sent)
         reason = "has returned, and waits until its checkpoint is written"
         holds = self._tasks.hold(task, reason, partial(self._resolve, call, record, True))
         if call.inputs:  # One that was reconstructed meanwhile may have another value than the key says.
@@ -411,16 +465,18 @@ class CheckpointedCalls:
             return
         with runtime.lock:
             self._count(call, why or NOT_STORED)
+            sent = self._footprints[task.task_id] = []
         self._submitter.submit(task, call.payload)
         object_ids = return_ids(task.task_id, task.num_returns)
         with runtime.lock:
+            self._footprints.pop(task.task_id, None)
             entries = [runtime.entries[object_id] for object_id in object_ids]
             if not call.key or not entries or any(entry.state is not INLINE for entry in entries):
                 return
             if not self._are_storable(call, payloads := [entry.value for entry in entries]):
                 return
-            record = results.record_of(payloads)
-            self._identities.known.update(zip(object_ids, results.identities_of(call.key, record)))
+            record = self._record_of(call, payloads, sent)
+            self._identities.known.update(zip(object_ids, _identities_of(call, record)))
             self._send_commit(call, record, (stored := Answer()).give)
             runtime.flush()
         while not block(runtime.reactor, stored.waiter, 1.0):
@@ -432,7 +488,8 @@ class CheckpointedCalls:
         function = call.function
         record = self._store.lookup(function.name, call.key, verify=True)
         if record is not None:
-            return record, function.verdicts.check_here(record.evidence)
+            call.footprint = footprints.decode(record.footprint)
+            return record, function.verdicts.check_here(record.evidence) or function.checks.check([call.footprint])[0]
         if function.first_key is not None:
             hashed = [object_id for object_id in call.inputs if object_id in self._identities.by_content]
             self._first_identities.hash_ready(hashed)
@@ -441,6 +498,10 @@ class CheckpointedCalls:
                 call.key = key
                 return record, REUSED
         return None, function.history.why_missing
+
+
+def _identities_of(call: Call, record: Record) -> list[bytes]:
+    return results.identities_of(call.key, record, call.footprint.inputs_digest if record.footprint else b"")
 
 
 def _first_key(call: Call, first: Key, hashed: Mapping[bytes, Identity]) -> bytes:

@@ -53,6 +53,8 @@ class Uses(msgspec.Struct):
     words: set[str] = set()
     """The names and strings in the code that has travelled with it."""
     notes: set[Note] = set()
+    reach: Reach | None = None
+    """What it could reach at the last report."""
 
 
 class Evidence(msgspec.Struct, omit_defaults=True):
@@ -110,6 +112,7 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
     if {"sys", "modules"} <= uses.words:
         roots["sys", "modules"] = False
     _close_over(reach, watcher, loaded, roots, notes)
+    uses.reach = reach
     if len(notes) > NOTES_MAX:
         return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
     evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)
@@ -138,7 +141,7 @@ def _close_over(
         for reference, called in roots.items():
             reach.use(reference, called)
         reach.finish()
-        found = {note for place, each in list(watcher.notes.items()) if _counts(place, reach) for note in set(each)}
+        found = {note for place, each in list(watcher.notes.items()) if is_reached(place, reach) for note in set(each)}
         # The driver's modules are many. One that changes what the task uses has to name its module.
         used = {target.module.rpartition(".")[2].encode() for target in reach.targets if target.name}
         more = [x for x, each in loaded.items() if x not in reach.outlines and _mentions(each.source or b"", used)]
@@ -178,7 +181,15 @@ def _mentions(source: bytes, names: set[bytes]) -> bool:
     return any(name in source for name in names)
 
 
-def _counts(place: Place, reach: Reach) -> bool:
+def can_reach(uses: Uses, names: frozenset[str], places: Iterable[Place]) -> bool:
+    """Whether a function's code leads to a global with one of the names, or to one of the statements."""
+    reach = uses.reach
+    if reach is None or not names.isdisjoint(uses.words) or any(target.name in names for target in reach.targets):
+        return True
+    return any(is_reached(place, reach) for place in places)
+
+
+def is_reached(place: Place, reach: Reach) -> bool:
     module, line = place
     if not line:
         return any(package.partition(".")[0] == module for package in reach.packages)

@@ -78,6 +78,8 @@ class Record(msgspec.Struct, array_like=True):
     """The ids of the classes that the values contain by value, and their names as `module:qualname`."""
     evidence: bytes = b""
     """Names what the results were computed with; opaque to the store. Empty in records of earlier releases."""
+    footprint: bytes | None = None
+    """The call's files and actors (`footprints/records.py`); empty if it had none. None in earlier releases."""
 
 
 Frame = tuple[int, bytes, bytes]

@@ -20,6 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftray.checkpoints.calls import Call
+from ftray.checkpoints.formats import KEY_BYTES
 from ftray.checkpoints.identities import Identities
 from ftray.checkpoints.large_values import CONFLICTING, RECOMPUTED, REFUSED
 from ftray.checkpoints.service import Reply
@@ -145,7 +146,7 @@ class Repairs:
             reply(RECOMPUTED + entry.value)
         else:
             identity = known.get(new_id, "")
-            conflicts = identity != known.get(object_id) and (
+            conflicts = identity[:KEY_BYTES] != known.get(object_id, "")[:KEY_BYTES] and (
                 object_id in self._identities.used or kept.call.task.num_returns > 1
             )
             if conflicts and identity and not insists:

@@ -54,8 +54,11 @@ def payloads_of(
     return payloads
 
 
-def identities_of(key: bytes, record: Record) -> list[bytes]:
+def identities_of(key: bytes, record: Record, inputs_digest: bytes = b"") -> list[bytes]:
+    """An identity is a hash of the call and its value, followed by the hash of the files that the call has read. So the
+    calls after it also follow a changed file if its value, such as a path, stays the same."""
     return [
         combine(key, b"%d" % index, value.digest if isinstance(value, Large) else xxh3_128_digest(value))
+        + inputs_digest
         for index, value in enumerate(record.values)
     ]

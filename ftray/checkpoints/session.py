@@ -7,10 +7,13 @@ stub. Only a driver has the service.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 from ftray.checkpoints.bookkeeper import Bookkeeper
 from ftray.checkpoints.calls import CheckpointedCalls
+from ftray.checkpoints.footprints.traces import Tracer
 from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import Identities, Identity
 from ftray.checkpoints.keys import Scope
@@ -38,6 +41,7 @@ class Checkpoints:
         self.requests = Requests(core.runtime, core.peers, core.objects, self._serve)
         self.spares = Spares(core.runtime, core.objects)
         self.large_values = LargeValues(core.runtime, self.requests, self.spares)
+        self.tracer = Tracer(core.runtime, core.objects, self.requests, partial(untimed, core))
         self.job: Job | None = None
         """None if this process only reads another job's results."""
         self.scopes: dict[bytes, Scope | None] = {}
@@ -48,8 +52,8 @@ class Checkpoints:
         """The classes of the actors that report."""
         self._calls_told: set[tuple[bytes, bytes]] = set()
         self._bookkeeper: Bookkeeper | None = None
-        self._handoff: Handoff | None = None
         self._progress_files: ProgressFiles | None = None
+        self.handoff: Handoff | None = None
         self._service: CheckpointService | None = None
 
     def join(
@@ -66,7 +70,7 @@ class Checkpoints:
         submitter = core.submitter
         with runtime.lock:
             if self.job is None:
-                self._handoff = handoff = Handoff(runtime)
+                self.handoff = handoff = Handoff(runtime)
                 self._service = None if store is None else CheckpointService(runtime.reactor, handoff, store)
                 self.large_values.own = None if store is None else (job, store)
                 self._progress_files = None if store is None else ProgressFiles(store.directory)
@@ -88,13 +92,14 @@ class Checkpoints:
                     self._first_identities,
                     self._bookkeeper,
                     self._repairs.keep,
+                    self.tracer,
                 )
                 tasks.checkpoints = self.calls
                 self.job = job
 
     def verdicts(self, function: str, source: Source, passes_on: bool, probe: Probe) -> Verdicts:
-        assert self._handoff is not None
-        return Verdicts(function, source, passes_on, self.requests, self._handoff, probe)
+        assert self.handoff is not None
+        return Verdicts(function, source, passes_on, self.requests, self.handoff, probe)
 
     def tell_call(self, caller: Source, callee: bytes) -> None:
         """Tells the driver, once, that one source depends on another. Not under the lock."""
@@ -105,6 +110,9 @@ class Checkpoints:
     def _serve(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
         if operation == "recompute" and self.job is not None:
             self._repairs.recompute(arguments[0], any(arguments[1:]), self.calls.run, reply)
+        elif operation == "footprint" and self.job is not None:
+            self.calls.on_footprint(*arguments)
+            reply(b"")
         elif self._bookkeeper is not None:
             self._bookkeeper.request(operation, arguments, reply)
         else:
@@ -123,6 +131,7 @@ class Checkpoints:
                 self._repairs.on_freed(object_id)
 
     def close(self) -> None:
+        self.tracer.close()
         if self.witness is not None:
             self.witness.watcher.close()
         if self._bookkeeper is not None:
@@ -131,8 +140,13 @@ class Checkpoints:
             self._progress_files.close()
         if self._service is not None:
             self._service.close()
-        if self._handoff is not None:
-            self._handoff.close()
+        if self.handoff is not None:
+            self.handoff.close()
+
+
+def untimed(core: Core) -> AbstractContextManager[None]:
+    """The time that checkpoints take does not count against the running task's timeout."""
+    return nullcontext() if core.execution is None else core.execution.runner.untimed()
 
 
 def checkpoints_of(core: Core) -> Checkpoints:

@@ -61,6 +61,7 @@ def why_missing(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:
 class Tally:
     def __init__(self) -> None:
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)
+        self._caveats: Counter[tuple[str, str]] = Counter()
         self.resumed = False
         """One of the functions had checkpoints when the job began."""
 
@@ -68,6 +69,10 @@ class Tally:
         """`outcome` is `REUSED`, or why the call runs."""
         self.resumed |= earlier
         self._counts[function][outcome] += 1
+
+    def add_caveat(self, function: str, caveat: str) -> None:
+        """Counts a skipped call of which the user must know something, as `Footprint.caveats` words it."""
+        self._caveats[function, caveat] += 1
 
     def summary(self) -> str:
         """Empty for a first run."""
@@ -84,4 +89,8 @@ class Tally:
                 lines.append(f"  {function}: {text}" + f"; {others:,} for other reasons" * bool(others))
         if len(lines) > FUNCTIONS_MAX:
             lines[FUNCTIONS_MAX:] = [f"  and {len(lines) - FUNCTIONS_MAX:,} more functions"]
+        for (function, caveat), count in self._caveats.most_common(FUNCTIONS_MAX):
+            lines.append(f"  {function}: {count:,} skipped task{'s' * (count > 1)} had {caveat}")
+        if len(self._caveats) > FUNCTIONS_MAX:
+            lines.append(f"  and {len(self._caveats) - FUNCTIONS_MAX:,} more such notes")
         return "\n".join([f"reused {reused:,} of {total:,} checkpointed results", *lines])

@@ -55,7 +55,7 @@ class Verdicts:
         try:
             start_thread("ftray-evidence", lambda: self._handoff.post(partial(self._finish, self._check_all(bases))))
         except NoThreadError as error:
-            self._handoff.post_locked(partial(self._finish, dict.fromkeys(bases, _not_checked(error))))
+            self._handoff.post_locked(partial(self._finish, dict.fromkeys(bases, not_checked(error))))
 
     def _finish(self, verdicts: dict[bytes, str]) -> None:
         self.known.update(verdicts)
@@ -79,7 +79,7 @@ class Verdicts:
             try:
                 verdicts[key] = self._check(msgspec.msgpack.decode(self._read(key), type=Basis))
             except Exception as error:
-                verdicts[key] = _not_checked(error)
+                verdicts[key] = not_checked(error)
         return verdicts
 
     def _check(self, basis: Basis) -> str:
@@ -109,6 +109,6 @@ def obvious_verdicts() -> dict[bytes, str]:
     return {b"": "", NOTHING: "", SIMULATED: "its result is from a simulation" if system.owns_interpreter else ""}
 
 
-def _not_checked(error: Exception) -> str:
+def not_checked(error: Exception) -> str:
     lines = str(error).strip().splitlines() or [type(error).__name__]
     return f"the evidence of its result could not be checked ({lines[-1][:200]})"

@@ -7,7 +7,7 @@ A *note* says that a module was imported by a computed name, that a name was unp
 belongs to each statement of the user's modules that was on the stack, and to the running task. So a later task that
 only finds the outcome in a cache inherits the note with the code that has filled the cache.
 
-Rejected: an audit hook (it runs for each `id()`, and cannot be removed).
+Files are watched separately, for each call (`footprints/`).
 """
 
 from __future__ import annotations
@@ -339,7 +339,7 @@ class Watcher:
                 places.append((module, each.f_lineno or 0))
             elif (top := module.partition(".")[0]) in self._installed and (top, 0) not in places:
                 places.append((top, 0))
-            if _is_import(each):
+            if is_import(each):
                 return places, False
         return places, not self.shared or current_task.get() is not None or get_ident() != _MAIN_THREAD
 
@@ -354,7 +354,7 @@ class Watcher:
                 self.changes += 1
 
     def _notify(self, frame: FrameType | None) -> None:
-        if self.notifies and not any(map(_is_import, _frames(frame))):
+        if self.notifies and not any(map(is_import, _frames(frame))):
             self.notifies = False
             try:
                 self._on_change()
@@ -391,7 +391,7 @@ def _module_of(frame: FrameType) -> str:
     return name if type(name) is str else ""
 
 
-def _is_import(frame: FrameType) -> bool:
+def is_import(frame: FrameType) -> bool:
     """Whether the frame executes a module that is being imported."""
     caller = frame.f_back
     return frame.f_code.co_name == "<module>" and caller is not None and "importlib" in caller.f_code.co_filename

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ftray import system
-from ftray.checkpoints.evidence import Evidence, Surroundings, Uses, gather, package_digest
+from ftray.checkpoints.evidence import Evidence, Surroundings, Uses, can_reach, gather, package_digest
 from ftray.checkpoints.fingerprint import Fingerprinter
 from ftray.checkpoints.requests import Address, Requests
-from ftray.checkpoints.watching import Watcher
+from ftray.checkpoints.watching import Place, Watcher
 from ftray.runtime_env import decode
 from ftray.worker.runtime.state import Runtime
 
@@ -43,6 +43,8 @@ class _Account:
         self.changes = -1
         """The watcher's count of changes at the last report."""
         self.reported: bytes | None = None
+        self.reaches: dict[tuple[frozenset[str], frozenset[Place]], bool] = {}
+        """The answers of `Witness.reaches` since the last report."""
         self.uses_state = False
         """Other tasks set globals or variables that it reads, so each of them may outdate the report."""
 
@@ -122,7 +124,15 @@ class Witness:
                     self._send(account)
                     account.changes = changes
 
+    def reaches(self, source: Source, names: frozenset[str], places: frozenset[Place]) -> bool:
+        """Whether the source, as last reported, can use one of the globals or statements."""
+        account = self._accounts[source.name]
+        if (known := account.reaches.get((names, places))) is None:
+            known = account.reaches[names, places] = can_reach(account.uses, names, places)
+        return known
+
     def _send(self, account: _Account) -> None:
+        account.reaches.clear()
         try:
             evidence = gather(self.watcher, account.uses, self.surroundings(present=False))
             account.uses_state = bool(evidence.state or evidence.assigned)

@@ -109,6 +109,8 @@ class Core:
         runtime.hooks = self
         self.execution: Execution | None = None
         self.checkpoints: CheckpointHooks | None = None
+        self.on_actor_call: Callable[..., None] | None = None
+        """Is told of each actor call that may write, once a checkpointed task or its subtask has run here."""
         self.shows_progress = False
         """Whether `get` and `wait` show progress bars by default."""
         self.gcs = gcs

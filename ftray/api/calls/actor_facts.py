@@ -37,6 +37,8 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     """For a generator: the maximum number of unread items (0: no limit). None uses the cluster's setting."""
     takes: str = ""
     """The signature without `self`, as text (`signatures.py`); empty if unknown."""
+    read_only: bool = False
+    """The method is declared not to change the state. False in the handles of earlier releases."""
 
     def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
         """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
@@ -51,6 +53,8 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
             changes["retry_exceptions"] = exception_names(options["retry_exceptions"])
         if options.get("name") is not None:
             changes["name"] = options["name"]
+        if options.get("read_only"):
+            changes["read_only"] = True
         if (ahead_max := backpressure_limit(options, -1)) >= 0:
             changes["ahead_max"] = ahead_max
         return msgspec.structs.replace(self, **changes)

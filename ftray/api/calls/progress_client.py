@@ -124,13 +124,15 @@ class KeeperClient:
                 return None
             data += part.data
         values = Values.decode(data)
-        if data and not first.rank:  # They are from the file of an earlier run.
-            from ftray.checkpoints.api.progress_evidence import (
-                holds,  # Only jobs with checkpoints import their modules.
-            )
+        is_of_earlier_run = not first.rank
+        if data and turn is not None and turn.checkpoint is not None:
+            # Only jobs with checkpoints import their modules.
+            from ftray.checkpoints.api.progress_evidence import may_continue
 
-            if turn is None or turn.checkpoint is None or not holds(self._core, turn.checkpoint[0], values.basis):
+            if not may_continue(self._core, turn.checkpoint[0], values.basis, is_of_earlier_run):
                 return Values()
+        elif is_of_earlier_run:
+            return Values()
         return values
 
     def _part(self, keeper: Address, turn: Turn | None, index: int) -> Part | None:
@@ -163,11 +165,11 @@ class KeeperClient:
                 return False
             if keeper not in self._keepers_with_calls:
                 raise KeeperError("the driver runs ftray 0.2.0, which keeps none for batched calls. Upgrade the driver")
-        if turn.checkpoint is not None:
+        if self._core.checkpoints is not None:
             from ftray.checkpoints.api.progress_evidence import commit_basis
 
-            values.basis = commit_basis(self._core, turn.checkpoint[0])
-        elif self._warns_of_restart:
+            values.basis = commit_basis(self._core, turn.checkpoint[0] if turn.checkpoint else None)
+        if turn.checkpoint is None and self._warns_of_restart:
             self._warns_of_restart = False
             self.warn(f"{self._task_name} restart", LOST_AT_RESTART.format(self._task_name))
         chunks = values.encode_change(key) if base and keeper in self._keepers_with_calls else None

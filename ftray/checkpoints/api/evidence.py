@@ -61,6 +61,8 @@ def substitute(inputs: list[bytes] | None, value: Any, first_release: bool = Fal
             raise SessionBoundError("an object reference")
         inputs.append(value.binary())
         return "reference", len(inputs)
+    if issubclass(kind, ActorHandle) and value._ftray_facts.durable and not first_release:
+        return "durable actor", value._ftray_ref.binary()
     if issubclass(kind, ActorHandle | ActorMethod):
         raise SessionBoundError("an actor handle")
     if issubclass(kind, Bundles):
@@ -159,12 +161,9 @@ def probe(core: Core, make_remote: MakeRemote, site: Site, reports: list[bytes])
         return examine(reports)
 
     def start(node: str | None) -> ObjectRef[list[str]]:
-        options: dict[str, Any] = {"num_cpus": 0, "runtime_env": json.loads(site.environment or "{}")}
-        options["scheduling_strategy"] = "DEFAULT" if node is None else NodeAffinitySchedulingStrategy(node, soft=True)
-        ref: ObjectRef[list[str]] = make_remote(examine, options).remote(reports)
-        return ref
+        return start_probe(make_remote, examine, site, node, reports)
 
-    first, *others = _nodes_for(core, site) or [None]
+    first, *others = nodes_for(core, site) or [None]
     answers: list[str] = core.objects.get([start(first)], None)[0]
     if any(answers) and others:
         for further in core.objects.get(list(map(start, others[: NODES_PROBED_MAX - 1])), None):
@@ -172,7 +171,14 @@ def probe(core: Core, make_remote: MakeRemote, site: Site, reports: list[bytes])
     return answers
 
 
-def _nodes_for(core: Core, site: Site) -> list[str | None]:
+def start_probe(make_remote: MakeRemote, function: Any, site: Site, node: str | None, argument: Any) -> ObjectRef[Any]:
+    options: dict[str, Any] = {"num_cpus": 0, "runtime_env": json.loads(site.environment or "{}")}
+    options["scheduling_strategy"] = "DEFAULT" if node is None else NodeAffinitySchedulingStrategy(node, soft=True)
+    ref: ObjectRef[Any] = make_remote(function, options).remote(argument)
+    return ref
+
+
+def nodes_for(core: Core, site: Site) -> list[str | None]:
     """This process's node first. A stored result does not wait for a node with its resources."""
     if not core.runtime.endpoint:
         return []

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import operator
 from collections.abc import Callable, Generator, Mapping
-from contextlib import closing, nullcontext, suppress
-from functools import cache, partial
+from contextlib import closing, suppress
+from functools import cache, cached_property, partial
 from itertools import islice
 from types import GeneratorType
 from typing import Any, Self
@@ -23,15 +23,18 @@ from ftray.api.calls.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_co
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.checkpoints import class_ids, results
 from ftray.checkpoints.api.evidence import caller_of, examine, probe, site_of, source_of, substitute, witness_of
+from ftray.checkpoints.api.footprints import checks_for, examine_files, on_actor_call
 from ftray.checkpoints.api.function_keys import Code, first_hasher, hash_arguments
 from ftray.checkpoints.calls import Call, Function
 from ftray.checkpoints.fingerprint import SCALARS, Fingerprinter, UnstableError, class_name, combine, encode_plain
+from ftray.checkpoints.footprints.cached_files import Cache
+from ftray.checkpoints.footprints.traces import Trace, Tracer, has_traced_parent
 from ftray.checkpoints.formats import Large
 from ftray.checkpoints.identities import Identity
 from ftray.checkpoints.keys import NO_SCOPE, Scope, name_in, placeholders, sketch, ticket_of
 from ftray.checkpoints.locations import is_url, open_storage
 from ftray.checkpoints.requests import Address, Job
-from ftray.checkpoints.session import Checkpoints, checkpoints_of
+from ftray.checkpoints.session import Checkpoints, checkpoints_of, untimed
 from ftray.checkpoints.store import CheckpointStore
 from ftray.checkpoints.stubs import Stub
 from ftray.checkpoints.tally import decode_profile
@@ -160,6 +163,7 @@ class Submitter:
         self._name: str = function.__qualname__.encode(errors="replace").decode()
         self._marked = bool(options.get("checkpoint"))
         self._version = options.get("checkpoint_version")
+        self._callable = function
         self._count = count
         self._shared = shared
         self._make_remote = make_remote
@@ -169,7 +173,7 @@ class Submitter:
         self._source: Source | None = None
         # What the driver submits without a mark is no part of a checkpointed call: its results count by content.
         self._in_task = not core.runtime.is_driver or not core.runtime.endpoint
-        internal = function in (examine, hash_value, hash_first)
+        internal = function in (examine, examine_files, hash_value, hash_first)
         site = site_of(core, options, 1.0) if self._marked or (self._in_task and not internal) else None
         self.variant: tuple[Any, ...] = (
             ("checkpointed", count, self._version, site) if self._marked else ("named", site)
@@ -185,6 +189,8 @@ class Submitter:
         versioned = self._marked and self._version is not None
         reports = system.owns_interpreter and not versioned
         self.runner = Runner(function, function.__name__, self._name, job, count, self._source if reports else None)
+        if self._source is not None:
+            self.runner.site = self._source.site
         where = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, "runtime_env")
         placed = {name: value for name, value in options.items() if name in where}
         self._hashers = cache(lambda hasher: make_remote(hasher, {**placed, "max_calls": 0}))
@@ -213,6 +219,7 @@ class Submitter:
             shared = self._shared[*self.variant, environment] = (
                 *code.keys(environment, core.runtime.environment),
                 verdicts,
+                checks_for(core, self._make_remote, source.site),
             )
         evidence = source.name if self._version is None else b""
         self._function = Function(
@@ -229,10 +236,33 @@ class Submitter:
             self._checkpoints.calls.warn(self._name, topic, why)
             self._core.runtime.flush()
 
-    def prepare(self, context: TaskContext, args: Args, kwargs: dict[str, Any]) -> tuple[Args, Submit | None]:
-        """Returns a call's arguments with its ticket, and the function that submits it if it is checkpointed."""
+    def prepare(
+        self, context: TaskContext, args: Args, kwargs: dict[str, Any]
+    ) -> tuple[TaskContext, Args, Submit | None]:
+        """Returns the context that numbers a call, its arguments with its ticket, and the function that submits it if
+        it is checkpointed or traced. The calls of a traced task's threads are that task's children."""
         ticket, submit = self._ticket(context, args, kwargs)
-        return (*args, ticket), submit
+        tracer = self._checkpoints.tracer
+        if tracer.traces and self._source is not None and (trace := tracer.current()) is not None:
+            return trace.context, (*args, ticket), partial(self._submit_traced, trace, submit)
+        return context, (*args, ticket), submit
+
+    def _submit_traced(self, trace: Trace, submit: Submit | None, task: TaskRecord, payload: bytes) -> None:
+        core = self._core
+        (submit or core.submitter.submit)(task, payload)
+        with core.runtime.lock:
+            may_pass_handle = bool(task.pinned_ids) and not core.actors.handles.isdisjoint(task.pinned_ids)
+            trace.follow(task, lambda: may_pass_handle or self._finds_actors)
+
+    @cached_property
+    def _finds_actors(self) -> bool:
+        """Whether the function's code, or that of its subtasks, may look an actor up."""
+        hasher = Fingerprinter(partial(substitute, None))
+        try:
+            hasher.digest(self._callable)
+        except UnstableError:
+            return True
+        return "get_actor" in hasher.names or "get_if_exists" in hasher.strings
 
     def _ticket(self, context: TaskContext, args: Args, kwargs: dict[str, Any]) -> tuple[int, Submit | None]:
         core = self._core
@@ -357,21 +387,6 @@ _call = interruptible(operator.call)
 """Calls user code in a frame that lets a cancellation interrupt it."""
 
 
-def _reporting(items: Generator[Any, None, Any], witness: Witness, source: Source) -> Generator[Any, None, Any]:
-    """A generator runs after its task's function has returned."""
-    with closing(items):
-        while True:
-            outer, witness.running = witness.running, source
-            try:
-                item = [_call(next, items)]
-            except StopIteration as stop:
-                return stop.value
-            finally:
-                witness.running = outer
-                witness.report(source)
-            yield item.pop()
-
-
 @stable_name
 class Runner:
     """Calls a task's function in the scope that its ticket names, reports what it has used, and writes its large
@@ -380,6 +395,9 @@ class Runner:
     _makes_spares = False
     """The default serves pickles that earlier releases have stored."""
 
+    site = b""
+    """The encoded site. It is empty if no call is traced, as when the submitter is of an earlier release."""
+
     _witness: Witness | None = None
     _source: Source | None = None
     _notes_before: set[Note]
@@ -387,6 +405,8 @@ class Runner:
     def __new__(cls, *arguments: Any) -> Self:
         runner = super().__new__(cls)
         if not arguments and (core := core_or_none()) is not None:  # It is being unpickled, before its function.
+            if core.worker_state is None or core.worker_state.creation is None:  # Actors' files are not watched.
+                checkpoints_of(core).tracer.watch_files()
             runner._witness = witness = witness_of(core)
             runner._notes_before = set() if witness is None else set(witness.watcher.pending)
         return runner
@@ -424,25 +444,76 @@ class Runner:
         checkpoints = _joined(core, self._job)
         if ticket != NO_SCOPE and context is not None:
             context.scope = ticket
-        witness = self._witness
-        source = self._source
-        if witness is None:
-            return self._run(core, checkpoints, ticket, args, kwargs)
-        outer, witness.running = witness.running, source
+        tracer = checkpoints.tracer
+        trace = None
+        if self.site and context is not None and (ticket > 0 or has_traced_parent(context)):
+            core.on_actor_call = on_actor_call
+            trace = Trace(context, self.__qualname__, self.site, self._reaches)
+        result = None
+        goes_on = False
+        outer = self._enter(tracer)
         try:
-            result = self._run(core, checkpoints, ticket, args, kwargs)
-            return _reporting(result, witness, source) if source and type(result) is GeneratorType else result
+            if trace is not None:
+                tracer.begin(trace, (*args[:-1], *kwargs.values()))
+            result = _call(self._function, *args[:-1], **kwargs)
+            if ticket > 0 and self._count:
+                return self._storable(core, checkpoints, result)
+            goes_on = type(result) is GeneratorType and self._count not in (0, 1) and bool(self._source or trace)
+            return self._reporting(result, tracer, trace) if goes_on else result
+        except BaseException:
+            if trace is not None:
+                trace.has_failed = True
+            raise
         finally:  # A caller may also use the error.
-            witness.running = outer
-            if source is None:
+            self._leave(tracer, outer)
+            if not goes_on:
+                tracer.end(self.__qualname__, trace, result)
+
+    def _enter(self, tracer: Tracer) -> tuple[Any, Source | None]:
+        """Marks the function as running. Returns what ran before, since tasks are nested in local mode."""
+        witness = self._witness
+        outer = tracer.function, None if witness is None else witness.running
+        tracer.function = self._function
+        if witness is not None:
+            witness.running = self._source
+        return outer
+
+    def _leave(self, tracer: Tracer, outer: tuple[Any, Source | None]) -> None:
+        tracer.function = outer[0]
+        if (witness := self._witness) is not None:
+            witness.running = outer[1]
+            if self._source is None:
                 witness.forget_task()
             else:
-                witness.report(source)
+                witness.report(self._source)
 
-    def _run(self, core: Core, checkpoints: Checkpoints, ticket: int, args: Args, kwargs: dict[str, Any]) -> Any:
-        result = _call(self._function, *args[:-1], **kwargs)
-        if ticket <= 0 or not self._count:
-            return result
+    def _reaches(self, cache: Cache) -> bool:
+        if self._witness is None or self._source is None:
+            return False
+        return self._witness.reaches(self._source, cache.names, cache.places)
+
+    def _reporting(
+        self, items: Generator[Any, None, Any], tracer: Tracer, trace: Trace | None
+    ) -> Generator[Any, None, Any]:
+        """A generator runs after its task's function has returned."""
+        try:
+            with closing(items):
+                while True:
+                    outer = self._enter(tracer)
+                    try:
+                        item = [_call(next, items)]
+                    except StopIteration as stop:
+                        return stop.value
+                    finally:
+                        self._leave(tracer, outer)
+                    if trace is not None:
+                        tracer.flush(trace)
+                    yield item.pop()
+        finally:
+            tracer.end(self.__qualname__, trace, None)
+
+    def _storable(self, core: Core, checkpoints: Checkpoints, result: Any) -> Any:
+        """The result of a checkpointed call, with stubs in place of its large values."""
         if self._count == 1:
             return self._stored(core, checkpoints, [result])[0]
         if isinstance(result, str | bytes) or not hasattr(result, "__iter__"):
@@ -480,6 +551,5 @@ class Runner:
         return stored
 
     def _write(self, core: Core, checkpoints: Checkpoints, value: Serialized) -> Large | None:
-        """The time that the directory takes does not count against the task's timeout."""
-        with nullcontext() if core.execution is None else core.execution.runner.untimed():
+        with untimed(core):
             return checkpoints.large_values.write(self._job, self.__qualname__, value)

@@ -217,6 +217,14 @@ CREATIONS = _declare(
     lifetime=Lifetime.NOT_STORED,
     restore=Restore.NEVER,
 )
+# A restored actor keeps its id, so only this key tells checkpoints that it may have lost their tasks' writes.
+ACTOR_RESTORES = _declare(
+    "ftray.restores.1",
+    key="id of a durable actor",
+    value="a hash that identifies the last restore of its state",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
 # A restore copies the states themselves, to replicas that it chooses anew.
 STATE_REPLICAS = _declare(
     "actor-holders",

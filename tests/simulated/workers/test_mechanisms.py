@@ -40,6 +40,9 @@ ELSEWHERE = {
         "simulated/deployment/test_autoscaling.py"
         "::test_a_program_has_the_same_results_and_effects_with_moves_on_and_off"
     ),
+    "watch_checkpoint_files": (
+        "integration/checkpoints/test_checkpointed_files.py::test_the_setting_turns_the_watching_of_files_off"
+    ),
     "follow_edited_modules": "external/test_notebooks.py::test_following_edits_changes_only_the_edited_code",
 }
 

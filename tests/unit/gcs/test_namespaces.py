@@ -126,7 +126,14 @@ def test_a_restore_adds_the_keys_of_unknown_namespaces_but_none_that_describe_th
     plan_restore(backup, cluster)
     left_out = {name for name in names if cluster.kv_get(name, b"key") is None}
     assert left_out == {entry.name for entry in explicit if entry.restore is Restore.NEVER}
-    assert left_out == {"ftray.cluster", "ftray.dashboards", "ftray.history", "actor-holders", "autoscaler"}
+    assert left_out == {
+        "ftray.cluster",
+        "ftray.dashboards",
+        "ftray.history",
+        "actor-holders",
+        "autoscaler",
+        "ftray.restores.1",
+    }
 
 
 def page_with_table():

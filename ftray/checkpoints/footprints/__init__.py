@@ -1,0 +1,1 @@
+"""The files that each checkpointed call has used, and the actors that it has called."""

@@ -1,0 +1,202 @@
+"""Turns Python's audit events into accesses of files, and says which of the user's code has caused each.
+
+Role: shell. The hook never raises an error of its own. It cannot be removed, so a process has one, which passes events
+to the handlers of the present session.
+
+pyarrow and polars open files in native code, without events. They pass each path through `os.path.expanduser` first,
+so that function is wrapped.
+
+Rejected: replacing `open` (preloaded libraries hold the original); reading /proc/self/fd (it misses short reads).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable
+from functools import cache, wraps
+from types import FrameType
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_command
+from ftray.checkpoints.footprints.records import Kind
+from ftray.checkpoints.footprints.task_files import Access, Use
+from ftray.checkpoints.watching import is_import
+
+PATTERNS_MAX = 16
+_EXPANDED = "ftray.expanduser"
+_NATIVE_READERS = ("pyarrow", "polars")
+_CODE_FINDERS = frozenset(
+    ("importlib._bootstrap", "importlib.metadata", "importlib_metadata", "pkg_resources", "zipimport", "ctypes.util")
+)
+_SOURCE_READERS = frozenset(("linecache", "tokenize", "importlib._bootstrap_external"))
+_WILDCARD = re.compile(r"[*?[]")
+_GLOB_FUNCTIONS = ("_iterdir", "_select_from", "_iterate_directories", "select_")
+
+_handlers: dict[str, Callable[..., None]] = {}
+
+
+class Origin(NamedTuple):
+    """The stack of an access."""
+
+    frames: list[FrameType]
+    """The frames of the user's code, innermost first."""
+    modules: list[str]
+    """The modules of the frames between the access and the user's code."""
+    is_import: bool
+    """The last of `frames` executes a module that is being imported."""
+
+
+def _hook(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in _handlers:
+        try:
+            if (origin := _origin(sys._getframe(1))) is not None:
+                _handlers[event](origin, *arguments)
+        except (OSError, ValueError, TypeError, LookupError, RuntimeError):
+            pass  # The operation itself reports an invalid path.
+
+
+@cache
+def _install() -> None:
+    expanduser = os.path.expanduser
+
+    @wraps(expanduser)
+    def watched_expanduser(path: Any) -> Any:
+        expanded = expanduser(path)
+        caller = sys._getframe().f_back
+        if caller is not None and str(caller.f_globals.get("__name__")).startswith(_NATIVE_READERS):
+            _hook(_EXPANDED, (expanded,))
+        return expanded
+
+    os.path.expanduser = watched_expanduser
+    sys.addaudithook(_hook)
+
+
+def _origin(frame: FrameType | None) -> Origin | None:
+    """None for what ftray does itself, and for the work of importing anything but the user's own statements."""
+    frames: list[FrameType] = []
+    modules: list[str] = []
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if is_users_module(module):
+            frames.append(frame)
+            if is_import(frame):
+                return Origin(frames, modules, True)
+        elif module.startswith("ftray.") and module != __name__:
+            if frames or _calls_task(frame):
+                break
+            if not module.startswith(("ftray.perf.", "ftray.demo.")):  # These have tasks, as a user's program does.
+                return None
+        elif not frames:
+            if module in _CODE_FINDERS:
+                return None
+            modules.append(module)
+        frame = frame.f_back
+    return Origin(frames, modules, False)
+
+
+def _calls_task(frame: FrameType) -> bool:
+    """Whether ftray's frame has called a task's function, which may belong to an installed package."""
+    return bool(frame.f_globals["__name__"] == "ftray.worker.runtime.interrupts")
+
+
+class FileEvents:
+    """Calls `on_access` for each access until `close`. `is_wanted` spares the work for stacks that interest nobody."""
+
+    def __init__(
+        self, roots: Roots, is_wanted: Callable[[Origin], bool], on_access: Callable[[Access, Origin], None]
+    ) -> None:
+        self._roots = roots
+        self._is_wanted = is_wanted
+        self._on_access = on_access
+        self.patterns: set[str] = set()
+        """The parts of the running task's glob patterns. A glob lists its folders lazily, so all of them apply."""
+        _install()
+        _handlers.update(
+            {
+                "open": self._on_open,
+                "os.listdir": self._on_listing,
+                "os.scandir": self._on_listing,
+                "glob.glob": lambda origin, pattern, recursive: self._on_glob(os.fsdecode(pattern)),
+                "pathlib.Path.glob": lambda origin, folder, pattern: self._on_glob(str(pattern)),
+                "pathlib.Path.rglob": lambda origin, folder, pattern: self._on_glob(f"**/{pattern}"),
+                "os.mkdir": self._on_mkdir,
+                "os.rename": lambda origin, source, target, *folders: self._emit(origin, target, Use.WRITE),
+                "sqlite3.connect": self._on_database,
+                "subprocess.Popen": lambda origin, program, words, folder, env: self._on_command(origin, words, folder),
+                "os.system": self._on_command,
+                _EXPANDED: self._on_native_path,
+            }
+        )
+
+    def close(self) -> None:
+        _handlers.clear()
+
+    def _emit(
+        self, origin: Origin, given: Any, use: Use, kind: Kind = Kind.INPUT, patterns: tuple[str, ...] = ()
+    ) -> None:
+        if isinstance(given, int) or not self._is_wanted(origin):
+            return
+        spelled = os.fsencode(given)
+        path = os.path.realpath(spelled) if b"/../" in spelled else os.path.abspath(spelled)
+        if path.endswith((b".py", b".pyc")) and not _SOURCE_READERS.isdisjoint(origin.modules):
+            return  # A warning or a traceback shows a line. The evidence about code covers what matters there.
+        by_library = not all(module.startswith("pathlib") for module in origin.modules)
+        if not self._roots.is_ignored(path, by_library):
+            self._on_access(Access(path, not spelled.startswith(b"/"), use, kind, patterns), origin)
+
+    def _on_open(self, origin: Origin, path: Any, mode: str | None, flags: int) -> None:
+        if flags & os.O_APPEND:
+            self._emit(origin, path, Use.APPEND)
+        elif flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL):
+            if not ("tempfile" in origin.modules and os.path.isdir(path)):  # Its opener chooses a name in that folder.
+                self._emit(origin, path, Use.WRITE)
+        elif mode is not None or os.path.isfile(path):  # The event of `os.open` lacks the folder of a `dir_fd`.
+            self._emit(origin, path, Use.NAME if flags & (os.O_RDWR | os.O_CREAT) else Use.READ)
+
+    def _on_mkdir(self, origin: Origin, path: Any, *details: Any) -> None:
+        if self._is_wanted(origin) and not os.path.exists(path):
+            self._emit(origin, path, Use.WRITE)
+
+    def _on_glob(self, pattern: str) -> None:
+        *folders, last = pattern.rstrip("/").split("/")
+        self.patterns.update(part + "/" for part in folders if _WILDCARD.search(part))
+        self.patterns.add(last or "*")
+
+    def _on_listing(self, origin: Origin, path: Any) -> None:
+        is_filtered = len(self.patterns) <= PATTERNS_MAX and _is_in_glob(sys._getframe())
+        self._emit(origin, path or ".", Use.READ, Kind.LISTING, tuple(sorted(self.patterns)) if is_filtered else ())
+
+    def _on_database(self, origin: Origin, database: Any) -> None:
+        path = os.fsdecode(database)
+        use = Use.NAME
+        if path.startswith("file:"):
+            uri = urlsplit(path)
+            path = unquote(uri.path)
+            if "mode=ro" in uri.query:
+                use = Use.READ
+        if path not in ("", ":memory:"):
+            self._emit(origin, path, use, Kind.DATABASE)
+
+    def _on_command(self, origin: Origin, command: Any, folder: Any = None) -> None:
+        if self._is_wanted(origin):
+            for path in paths_in_command(command, folder):
+                if not os.path.isdir(path):
+                    self._emit(origin._replace(modules=["subprocess"]), path, Use.NAME)
+
+    def _on_native_path(self, origin: Origin, path: Any) -> None:
+        path = os.fsdecode(path)
+        if (wildcard := _WILDCARD.search(path)) is not None and not os.path.exists(path):
+            path = os.path.dirname(path[: wildcard.start()])
+        self._emit(origin, path, Use.NAME)
+
+
+def _is_in_glob(frame: FrameType | None) -> bool:
+    """Whether `glob` or `Path.glob` lists a folder. If this misses a version of Python, all names there count."""
+    while frame is not None and not is_users_module(module := str(frame.f_globals.get("__name__"))):
+        if module.startswith(("glob", "pathlib")) and frame.f_code.co_name.startswith(_GLOB_FUNCTIONS):
+            return True
+        frame = frame.f_back
+    return False
