@@ -13,6 +13,7 @@ from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.formats import Record
 from ftray.checkpoints.ledger import NOTHING, SIMULATED, Ledger
+from ftray.checkpoints.run_recorder import RunRecorder
 from ftray.checkpoints.service import CheckpointService, Reply
 from ftray.checkpoints.tally import NO_KEY, NOT_STORED, REUSED, Tally, profile_key
 from ftray.wire.reactor import Reactor
@@ -29,6 +30,7 @@ class Bookkeeper:
         self._service = service
         self._ledger = ledger = Ledger()
         self._tally = Tally()
+        self.recorder = RunRecorder(service.store.directory) if system.owns_interpreter else None
         self._profiles: dict[str, bytes] = {}
         self._noticed = False
         self._said = ""
@@ -45,6 +47,8 @@ class Bookkeeper:
             self._notices[operation](*arguments)
             reply(b"")
         elif operation == "profile":
+            if len(arguments) > 1 and self.recorder is not None:
+                self.recorder.add(*arguments[:2])
             self._find_profile(arguments[0], reply)
         elif operation == "commit_result":
             function, key, content, source = arguments

@@ -30,6 +30,7 @@ from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import HashRemotely, Identities, Identity
 from ftray.checkpoints.keys import Scope, ticket_of, ticket_offset, with_ticket
 from ftray.checkpoints.requests import Address, Job, Requests
+from ftray.checkpoints.runs import TAG_BYTES, result_tags
 from ftray.checkpoints.spares import Spares
 from ftray.checkpoints.store import CheckpointStore
 from ftray.checkpoints.stubs import LOADER_NAME
@@ -61,6 +62,10 @@ class Key(NamedTuple):
     label: bytes
     """The function's part of a call's name."""
     code: bytes
+
+    @property
+    def tag(self) -> bytes:
+        return self.code[:TAG_BYTES]
 
 
 class Function(NamedTuple):
@@ -150,6 +155,8 @@ class CheckpointedCalls:
         """What the workers of each running call have sent."""
         self._profiled: set[str] = set()
         self._address = Address(runtime.worker_id, runtime.endpoint)
+        self.code_tags: dict[bytes, bytes] = {}
+        """The code tags of the checkpointed results that this process owns, by object."""
         self._running: dict[bytes, Call] = {}
         self._warned: set[tuple[str, str]] = set()
 
@@ -349,6 +356,7 @@ class CheckpointedCalls:
         ):
             if (entry := entries.get(object_id)) is not None and entry.state is PENDING:
                 self._identities.known[object_id] = identity
+                self.code_tags[object_id] = record.code_tags
                 if isinstance(value, Large):
                     payload = self._spares.named_in(object_id, payload)
                     large.append(object_id)
@@ -433,6 +441,9 @@ class CheckpointedCalls:
     def _send_commit(self, call: Call, record: Record, reply: Callable[[bytes | None], None]) -> None:
         function = call.function
         driver = self._job.driver
+        record.code_tags = function.key.tag
+        if call.inputs:
+            record.code_tags = result_tags(record.code_tags, (self.code_tags.get(x, b"") for x in call.inputs))
         self._send_profile(function)
         if self._bookkeeper is not None:
             self._bookkeeper.commit(function.name, call.key, record, function.source, reply)
@@ -478,6 +489,7 @@ class CheckpointedCalls:
             record = self._record_of(call, payloads, sent)
             self._identities.known.update(zip(object_ids, _identities_of(call, record)))
             self._send_commit(call, record, (stored := Answer()).give)
+            self.code_tags.update(dict.fromkeys(object_ids, record.code_tags))
             runtime.flush()
         while not block(runtime.reactor, stored.waiter, 1.0):
             runtime.check_open()

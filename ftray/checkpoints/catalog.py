@@ -1,6 +1,6 @@
 """Lists and deletes the checkpoints of a directory, for `ftray checkpoints`.
 
-Role: shell. It needs no cluster, unpickles nothing, and touches only files whose names `formats.parse_name` accepts.
+Role: shell. It needs no cluster, unpickles nothing, and touches only files whose names `formats.py` defines.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ class Summary(msgspec.Struct):
 Files = dict[str, Stat | None]
 
 
-def _groups(storage: BoundedStorage, may_be_gone: bool = False) -> dict[str, Files]:
+def list_files(storage: BoundedStorage, may_be_gone: bool = False) -> Files:
+    """Raises CheckpointError."""
     try:
-        listing = storage.listing()
+        return storage.listing()
     except (OSError, ValueError) as error:
         if may_be_gone and isinstance(error, FileNotFoundError):
             return {}
@@ -49,6 +50,10 @@ def _groups(storage: BoundedStorage, may_be_gone: bool = False) -> dict[str, Fil
             f"the checkpoint directory {shown(storage.storage)} cannot be read: {cause_of(error)}. Give the folder or "
             "URL that the program passes as checkpoint_dir"
         ) from None
+
+
+def groups_in(listing: Files) -> dict[str, Files]:
+    """The files of each function."""
     groups: dict[str, Files] = {}
     for name in sorted(listing.keys() - {formats.PROBE_NAME}):
         if (parsed := formats.parse_name(name)) is not None:
@@ -119,7 +124,7 @@ def _answer(storage: Storage, summaries: list[Summary]) -> dict[str, Any]:
 def list_checkpoints(storage: Storage) -> dict[str, Any]:
     """Raises CheckpointError."""
     bounded = BoundedStorage(storage)
-    return _answer(storage, [_summarize(bounded, files) for files in _groups(bounded).values()])
+    return _answer(storage, [_summarize(bounded, files) for files in groups_in(list_files(bounded)).values()])
 
 
 def delete_checkpoints(
@@ -128,7 +133,8 @@ def delete_checkpoints(
     """Deletes those of `functions`, or all. Returns what was deleted. Unless that is nothing, `confirm` receives it
     first, and may raise. Raises CheckpointError."""
     bounded = BoundedStorage(storage)
-    groups = _groups(bounded)
+    listing = list_files(bounded)
+    groups = groups_in(listing)
     if functions:
         wanted = {formats.group_of(function): function for function in functions}
         if unknown := [function for group, function in wanted.items() if group not in groups]:
@@ -140,18 +146,20 @@ def delete_checkpoints(
     answer = _answer(storage, [_summarize(bounded, files) for files in groups.values()])
     if groups:
         confirm(answer)
-        groups = {group: files for group, files in _groups(bounded, may_be_gone=True).items() if group in groups}
+        listing = list_files(bounded, may_be_gone=True)
+        groups = {group: files for group, files in groups_in(listing).items() if group in groups}
         names = [name for files in groups.values() for name in files]
-        _delete(bounded, [name for name in names if name.endswith(".log")])  # first: no record outlives its value
-        _delete(bounded, [name for name in names if not name.endswith(".log")])
+        delete_files(bounded, [name for name in names if name.endswith(".log")])  # first: no record outlives its value
+        delete_files(bounded, [name for name in names if not name.endswith(".log")])
     if not functions:
+        delete_files(bounded, list(filter(formats.is_run_name, listing)))
         with suppress(OSError):
             bounded.call(partial(storage.delete, formats.PROBE_NAME))
     return answer
 
 
-def _delete(storage: BoundedStorage, names: list[str]) -> None:
-    """In bulk, which may hide refusals. What is still listed then is deleted file by file, which gives the reason."""
+def delete_files(storage: BoundedStorage, names: list[str]) -> None:
+    """Deletes in bulk, which may hide refusals, and then one by one what is still listed. Raises CheckpointError."""
     for start in range(0, len(names), DISCARDED_MAX):
         try:
             storage.call(partial(storage.storage.discard, names[start : start + DISCARDED_MAX]), limit_s=DISCARD_S)
@@ -176,5 +184,5 @@ def _delete(storage: BoundedStorage, names: list[str]) -> None:
 
 
 def _still_listed(storage: BoundedStorage, names: list[str]) -> list[str]:
-    listed = {name for files in _groups(storage, may_be_gone=True).values() for name in files} if names else set()
+    listed = list_files(storage, may_be_gone=True) if names else {}
     return [name for name in names if name in listed]

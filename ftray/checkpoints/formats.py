@@ -20,6 +20,7 @@ VERSION = 1
 LOG_MAGIC = b"FTRAYLOG"
 VALUE_MAGIC = b"FTRAYVAL"
 PROGRESS_MAGIC = b"FTRAYPRO"
+RUN_MAGIC = b"FTRAYRUN"
 HEADER_BYTES = 64
 """The magic, the version, and zeros. A value after it is aligned as in the object store."""
 KEY_BYTES = 16
@@ -37,6 +38,7 @@ _FRAME = Struct("<4sIIQ")
 """The magic, the body's length, the CRC-32 of that length, and the XXH3-64 of the body."""
 CONTENT_AT = _FRAME.size + KEY_BYTES
 _NAME = re.compile(r"ftray-([0-9a-f]{16})-[0-9a-f]{32}\.(log|value|progress)(\.[0-9a-f]{16}\.tmp)?")
+_RUN_NAME = re.compile(r"ftray-[0-9a-f]{32}\.run(\.[0-9a-f]{16}\.tmp)?")
 
 
 class FormatError(ValueError):
@@ -80,6 +82,8 @@ class Record(msgspec.Struct, array_like=True):
     """Names what the results were computed with; opaque to the store. Empty in records of earlier releases."""
     footprint: bytes | None = None
     """The call's files and actors (`footprints/records.py`); empty if it had none. None in earlier releases."""
+    code_tags: bytes = b""
+    """The code that the call's key contains (`runs.py`). Empty in records of earlier releases."""
 
 
 Frame = tuple[int, bytes, bytes]
@@ -128,6 +132,20 @@ def progress_name(group: str, key: bytes) -> str:
     return f"ftray-{group}-{key.hex()}.progress"
 
 
+def run_name(unique: bytes) -> str:
+    return f"ftray-{unique.hex()}.run"
+
+
+def is_run_name(name: str) -> bool:
+    """Whether a file describes a run, or is such a file that its writer has not finished."""
+    return _RUN_NAME.fullmatch(name) is not None
+
+
+def is_mutable(name: str) -> bool:
+    """Whether a file may be written again with other content."""
+    return name.endswith((".progress", ".run"))
+
+
 def temporary_name(name: str, unique: bytes) -> str:
     return f"{name}.{unique[:8].hex()}.tmp"
 
@@ -137,7 +155,7 @@ PROBE_NAME = temporary_name(log_name(group_of(""), 0, bytes(8)), bytes(8))
 
 
 def parse_name(name: str) -> FileName | None:
-    """None for a file that is not ftray's."""
+    """None for a file that belongs to no checkpointed function."""
     match = _NAME.fullmatch(name)
     return None if match is None else FileName(match[1], "tmp" if match[3] else match[2])
 

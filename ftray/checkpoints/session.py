@@ -122,6 +122,7 @@ class Checkpoints:
         """An owned or borrowed object has left the reference table."""
         if self.job is not None:
             self._identities.forget(object_id)
+            self.calls.code_tags.pop(object_id, None)
             if self._first_identities.known:
                 self._first_identities.forget(object_id)
             self._identities.used.discard(object_id)
@@ -130,7 +131,8 @@ class Checkpoints:
             if self._repairs.kept:
                 self._repairs.on_freed(object_id)
 
-    def close(self) -> None:
+    def close(self, is_finished: bool) -> None:
+        """`is_finished`: no exception has ended the session."""
         self.tracer.close()
         if self.witness is not None:
             self.witness.watcher.close()
@@ -140,6 +142,8 @@ class Checkpoints:
             self._progress_files.close()
         if self._service is not None:
             self._service.close()
+        if self._bookkeeper is not None and self._bookkeeper.recorder is not None:
+            self._bookkeeper.recorder.close(is_finished)
         if self.handoff is not None:
             self.handoff.close()
 

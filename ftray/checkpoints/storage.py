@@ -48,7 +48,7 @@ class Storage(Protocol):
         """Fewer bytes only at the file's end."""
 
     def write(self, name: str, chunks: Chunks) -> None:
-        """Creates or replaces a file. Only a file with progress is ever written again with other content."""
+        """Creates or replaces a file. Its content may differ from before only if `formats.is_mutable`."""
 
     def append(self, name: str, offset: int, data: bytes) -> None: ...
 

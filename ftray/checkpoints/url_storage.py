@@ -22,7 +22,7 @@ from typing import Any
 
 from ftray import system
 from ftray.checkpoints.client_errors import RANGE_NOT_SATISFIABLE, as_os_error, http_status
-from ftray.checkpoints.formats import PROBE_NAME, temporary_name
+from ftray.checkpoints.formats import PROBE_NAME, is_mutable, temporary_name
 from ftray.checkpoints.outages import is_about_credentials
 from ftray.checkpoints.pacing import RecentChanges
 from ftray.checkpoints.storage import Chunks, Stat, shown
@@ -139,7 +139,7 @@ class Url:
                 return b""
 
     def write(self, name: str, chunks: Chunks) -> None:
-        if not self.rewrite_interval_s or name.endswith(".progress"):
+        if not self.rewrite_interval_s or is_mutable(name):
             self._write(name, chunks)
         elif not self._recent_writes.remaining_s(name):  # Equal results have one file, for example.
             self._write(name, chunks)
@@ -160,7 +160,7 @@ class Url:
                     fs.rm_file(temporary)
                 if not isinstance(error, NotImplementedError):
                     raise
-                if name.endswith(".progress") or not fs.exists(path):  # The back end cannot rename.
+                if is_mutable(name) or not fs.exists(path):  # The back end cannot rename.
                     _write(fs, path, chunks)
 
     def append(self, name: str, offset: int, data: bytes) -> None:

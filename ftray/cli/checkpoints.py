@@ -1,4 +1,4 @@
-"""`ftray checkpoints`: lists and deletes the stored results of resumable jobs."""
+"""`ftray checkpoints`: lists, prunes and deletes the stored results of resumable jobs."""
 
 from __future__ import annotations
 
@@ -48,9 +48,30 @@ def _show_deleted(answer: dict[str, Any]) -> None:
     click.echo(f"deleted {_amount(answer)} from {visible(answer['directory'])}")
 
 
+def _pruned_lines(answer: dict[str, Any]) -> list[str]:
+    functions = (each for each in answer["checkpoints"] if each["results"])
+    return [f"  {each['function']}: {_amount(each)}, keeping {each['kept']:,}" for each in functions]
+
+
+def _confirm_pruning(answer: dict[str, Any]) -> None:
+    confirm(f"This removes results that current code does not use from {answer['directory']}:", *_pruned_lines(answer))
+
+
+def _show_pruned(answer: dict[str, Any]) -> None:
+    verb = "would prune" if answer["dry_run"] else "pruned"
+    lines = [f"{verb} {_amount(answer)} from {answer['directory']}, keeping {answer['kept']:,}"]
+    if answer["dry_run"]:
+        lines += _pruned_lines(answer)
+    if answer["kept"] and not answer["results"]:
+        lines.append("An edit counts once the program has run to its end with the same command line.")
+    lines += [f"{job} is using the directory, and must end first" for job in answer["running"]]
+    for line in (*lines, *answer["problems"]):
+        click.echo(visible(line))
+
+
 @click.group("checkpoints")
 def command() -> None:
-    """List or delete the stored results of tasks with checkpoint=True.
+    """List, prune or delete the stored results of tasks with checkpoint=True.
 
     DIRECTORY is the folder or URL given to ftray.init(checkpoint_dir=...); the default is FTRAY_CHECKPOINT_DIR. No
     cluster is needed.
@@ -58,6 +79,7 @@ def command() -> None:
     \b
     Examples:
       ftray checkpoints list /data/checkpoints
+      ftray checkpoints prune /data/checkpoints --dry-run
       ftray checkpoints delete /data/checkpoints --function train
 
     \b
@@ -89,6 +111,35 @@ def list_command(directory: str) -> dict[str, Any]:
     from ftray.checkpoints.locations import open_storage
 
     return list_checkpoints(open_storage(directory))
+
+
+@command.command("prune")
+@directory_argument
+@click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
+@yes_option
+@prints_answer(_show_pruned)
+def prune_command(directory: str, dry_run: bool) -> dict[str, Any]:
+    """Remove the results in DIRECTORY that current code no longer uses.
+
+    Those are the results of functions that you have edited or removed, the results computed from them, and results that
+    newer ones have replaced. An edit counts once every program that has called the old code has run to its end with the
+    new code. The command first says what it will remove, and asks on a terminal. It is safe to interrupt.
+
+    \b
+    Examples:
+      ftray checkpoints prune /data/checkpoints --dry-run
+      ftray checkpoints prune s3://bucket/checkpoints --yes --json
+
+    \b
+    Exit codes:
+      0  pruned, or there was nothing to prune
+      1  not confirmed; a job is using the directory; or it cannot be read or changed
+      2  usage error
+    """
+    from ftray.checkpoints.locations import open_storage
+    from ftray.checkpoints.pruning import prune_checkpoints
+
+    return prune_checkpoints(open_storage(directory), dry_run, _confirm_pruning)
 
 
 @command.command("delete")

@@ -13,6 +13,7 @@ from ftray.checkpoints.directory import Directory
 from ftray.checkpoints.formats import Record
 from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.progress_files import ProgressFiles
+from ftray.checkpoints.pruning import prune_checkpoints
 from ftray.checkpoints.store import CheckpointStore
 from ftray.exceptions import CheckpointError
 
@@ -108,14 +109,17 @@ class StorageContract:
         files.close()
         assert [read() for read in files.read(("f", KEY), "")] == [b"9"]
 
-    def test_results_are_found_again_and_deleted(self, storage, location):
+    def test_results_are_pruned_found_again_and_deleted(self, storage, location):
         keys = [b"%16d" % number for number in range(5)]
         first = CheckpointStore(storage)
+        first.writer.add("f", keys[0], Record([b"replaced"]), bounded=False)
+        first.writer.flush()
         for key in keys:
             first.writer.add("f", key, Record([key]), bounded=False)
             first.writer.flush()
         first.finish()
         first.close()
+        assert [prune_checkpoints(storage)["results"] for _ in range(2)] == [1, 0]
         second = CheckpointStore(open_storage(location))
         assert [second.lookup("f", key).values[0] for key in keys] == keys
         second.close()

@@ -223,7 +223,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.session": CORE,
     **layered(RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler", "ftray.memory.usage")),
     **layered(WORKER_LAYERS, (*CORE, "ftray.serialization", "ftray.durable.pickling")),
-    "ftray.checkpoints": (*CORE, "ftray.serialization", "ftray.worker"),
+    "ftray.checkpoints": (*CORE, "ftray.serialization", "ftray.worker", "ftray.session.dir_lock"),
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.slurm": (*CORE, "ftray.session"),
     "ftray.autoscaler": (*CORE, "ftray.session", "ftray.slurm"),
