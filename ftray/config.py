@@ -46,6 +46,7 @@ _SWITCHES = (
     "throttle_producers",
     "verify_read_only",
     "warn_of_deadlocks",
+    "warn_of_repeated_calls",
     "wait_for_devices",
     "watch_checkpoint_files",
 )
@@ -163,6 +164,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """A `get` that has waited this long warns and names the pending objects."""
     warn_of_deadlocks: int = 1
     """0: workers that wait do not look for deadlocks, and the driver is not warned of them."""
+    warn_of_repeated_calls: int = 1
+    """0: no warning when a repeated task or a restarted job calls a durable actor without an idempotency key."""
     hint_at_kept_results: int = 1
     """0: the driver is not told whose results are spilled because the program keeps their references."""
     value_bytes_max: int = 64 << 20

@@ -281,6 +281,7 @@ class ActorClass(Makes[T, P]):
             groups=tuple(options.get("concurrency_groups") or ()),
             out_of_order=actor_facts.out_of_order(options, known.asynchronous, name),
             durable=bool(options.get("durable")),
+            is_internal=hasattr(self.__wrapped__, "__ftray_internal__"),
         )
 
     def _ftray_redefine(self, cls: type) -> None:

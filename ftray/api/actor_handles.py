@@ -14,6 +14,7 @@ from ftray import system
 from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.options import IDEMPOTENCY_KEY_CHARS_MAX, METHOD_OPTIONS, check_options
+from ftray.api.calls.repeated_calls import warn_if_repeated
 from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 class _Method:
     """One method of one actor with its call options, shared by `ActorMethod` objects."""
 
-    __slots__ = ("arity", "facts", "info", "name", "num_returns", "options", "retries")
+    __slots__ = ("arity", "facts", "info", "name", "needs_key", "num_returns", "options", "retries", "was_checked")
 
     def __init__(self, name: str, facts: MethodFacts, handle: ActorHandle, info: FunctionInfo | None = None) -> None:
         actor = handle._ftray_facts
@@ -45,6 +46,11 @@ class _Method:
         self.num_returns = facts.num_returns
         self.retries = actor.max_task_retries if facts.max_task_retries is None else facts.max_task_retries
         self.arity = arity_from(facts.takes)
+        writes_durably = actor.durable and not (facts.read_only or actor.is_internal or name in _WITHOUT_EFFECT)
+        self.needs_key = writes_durably and bool(config.warn_of_repeated_calls)
+        """Whether a repeated call without an idempotency key gets a warning."""
+        self.was_checked = False
+        """Whether a call has checked if the whole job is repeated."""
 
     def with_options(self, options: dict[str, Any], handle: ActorHandle) -> _Method:
         """Returns a copy with some options replaced."""
@@ -68,6 +74,7 @@ BUILTIN_METHODS = {
 }
 """Methods that every actor has: a liveness check, a call of a function on the instance, and graceful termination. Ray's
 names for them (`__ray_ready__`, ...) also work."""
+_WITHOUT_EFFECT = ("__ftray_ready__", "__ftray_terminate__")
 
 
 def _facts_of(name: str, of: HandleFacts) -> tuple[str, MethodFacts | None]:
@@ -241,6 +248,9 @@ class ActorMethod(Method[P, R]):
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(method.info.name, args, kwargs)
         context = current_task.get() or core.runtime.root_context
+        if method.needs_key and not self._idempotency_key and (context.is_repeated or not method.was_checked):
+            method.was_checked = True
+            warn_if_repeated(core, context, handle._ftray_calls.actor_id, method.info.own_name)
         data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
         count = method.num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")

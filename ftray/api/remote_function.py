@@ -201,7 +201,7 @@ class RemoteFunction(Runs[F]):
         arity = self._arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
-        options = self._task_options
+        options = self._task_options.for_repeated_parent if context.is_repeated else self._task_options
         if options.copies > 1:
             check_nodes(core, options.copies, self._what)
         submit = None

@@ -16,6 +16,7 @@ from ftray.exceptions import ActorExit
 class DurableQueueActor:
     __ftray_deterministic__ = True
     """Replays are not checked, since users' items may have no stable hash."""
+    __ftray_internal__ = True
 
     def __init__(self, maxsize: int) -> None:
         self._maxsize = maxsize

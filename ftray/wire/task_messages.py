@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from ftray.wire.values import Count, Dependency, Message, Value
 
@@ -56,6 +57,12 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """The concurrency group of an actor call; empty for the default group."""
     labels: tuple[tuple[str, str], ...] = ()
     """The option `_labels` of the task, or of the called actor. Workers do not get the labels."""
+    has_repeated_parent: bool = False
+    """Whether the submitter has `TaskContext.is_repeated`. No option sets this."""
+
+    @cached_property
+    def for_repeated_parent(self) -> "TaskOptions":
+        return replace(self, has_repeated_parent=True)
 
     @cached_property
     def push_fields(self) -> tuple[Any, ...]:
@@ -64,7 +71,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
         common = (self.name, self.ahead_max, self.max_calls, kept, self.place)
         timed = self.timeout_s > 0
         resources = None
-        rare = (timed, resources, NO_SLICES)
+        rare = (timed, resources, NO_SLICES, self.has_repeated_parent)
         if any(rare):
             return (*common, *rare)
         return common if any(common) else ()
@@ -106,6 +113,7 @@ class PushTask(UntimedPush, tag=2):
     resources: dict[str, float] | None = None
     """What the task has asked for, if its lease has more (`tasks/siblings.py`)."""
     slices: int = NO_SLICES
+    has_repeated_parent: bool = False
 
 
 class TaskClock(Message, tag=214):

@@ -81,6 +81,8 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     groups: tuple[str, ...] = ()
     out_of_order: bool = False
     durable: bool = False
+    is_internal: bool = False
+    """Whether ftray makes the actor's calls, so that a user cannot give them options."""
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):

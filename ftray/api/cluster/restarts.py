@@ -10,6 +10,7 @@ the earlier one only by asking for it.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 import msgspec
 
@@ -54,9 +55,22 @@ def restart_of(core: Core) -> Restart | None:
     """Describes the earlier starts of this process's job; None in a first start. A worker asks the GCS once."""
     job_id = core.runtime.job_id
     if job_id not in _process.restarts and not core.runtime.is_driver:
-        stored = ask_gcs(core, "asking whether the job was restarted", core.gcs.read_kv, JOB_RESTARTS, job_id)
-        _process.restarts[job_id] = None if stored is None else msgspec.msgpack.decode(stored, type=Restart)
+        ask_gcs(core, "asking whether the job was restarted", read_restart, core)
     return _process.restarts.get(job_id)
+
+
+def read_restart(core: Core, callback: Callable[[Restart | None], None]) -> None:
+    """Calls back with what `restart_of` returns, at once if that is known. Call this one under the lock."""
+    job_id = core.runtime.job_id
+
+    def on_read(stored: bytes | None) -> None:
+        _process.restarts[job_id] = None if stored is None else msgspec.msgpack.decode(stored, type=Restart)
+        callback(_process.restarts[job_id])
+
+    if job_id in _process.restarts or core.runtime.is_driver:
+        callback(_process.restarts.get(job_id))
+    else:
+        core.gcs.read_kv(JOB_RESTARTS, job_id, on_read)
 
 
 def free_actor_name(core: Core, namespace: str, name: str) -> None:

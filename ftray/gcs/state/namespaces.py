@@ -209,6 +209,13 @@ SOLE_PARENTS = _declare(
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_ACTOR,
 )
+REPEATED_CALLS = _declare(
+    "ftray.repeated-calls.1",
+    key="job id, and the name of a durable actor's method",
+    value="empty: the job has been warned of a repeated call",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
 # Clients get the records of actors without their field `creation`, and read it here if they need it.
 CREATIONS = _declare(
     "ftray.creations",

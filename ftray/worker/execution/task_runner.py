@@ -98,6 +98,8 @@ class TaskRunner:
             observer.on_task_started(message)
         context = TaskContext(b"", task_id, message.attempt)  # `task_context`, inlined
         context.link = link
+        if message.has_repeated_parent:
+            context.is_repeated = True
         if message.place:
             context.place = message.place
         variable = current_task.set(context)

@@ -17,7 +17,7 @@ class TaskContext:
 
     __slots__ = (
         "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
-        "scope", "task_id", "link", "progress", "is_pool_batch",
+        "scope", "task_id", "link", "progress", "is_pool_batch", "is_repeated",
     )  # fmt: skip
 
     caller: bytes
@@ -36,6 +36,8 @@ class TaskContext:
         self.task_id = task_id
         self.counter = itertools.count().__next__
         self.attempt = attempt
+        self.is_repeated = attempt > 0
+        """Whether this is a later attempt, or a descendant of one."""
         self.function_name = name
         self.actor_id = actor_id
         self.place = b""

@@ -25,7 +25,10 @@ from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
 from ftray import system
+from ftray.api.cluster.restarts import Restart, record_restart
+from ftray.api.startup import joining
 from ftray.exceptions import IdempotencyKeyError
+from ftray.util.queue import Queue
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -130,3 +133,67 @@ def test_a_forgotten_key_frees_the_objects_in_its_reply(cluster):
     get([keyed(actor.add, key, 1) for key in "bc"])
     wait_until(lambda: object_id not in get_core().runtime.entries, 10, "the object is freed")
     assert len(warnings_in(cluster, "now forgets the oldest")) == 1
+
+
+# --- the warning ------------------------------------------------------------------------------------------------------
+
+
+@ftray.remote(num_cpus=0, retry_exceptions=True)
+def run_twice(function):
+    function()
+    if not ftray.get_runtime_context().get_attempt_number():
+        raise KeyError
+
+
+def in_a_task(function):
+    return get(ftray.remote(num_cpus=0)(lambda passed: passed()).remote(function))
+
+
+@simulated(nodes=2)
+def test_repeated_tasks_and_their_descendants_get_one_warning_for_each_writing_method(cluster):
+    def harmless():
+        get([keyed(actor.add, "a", 1), actor.read.remote(), actor.__ftray_ready__(), till().add.remote(1)])
+        queue.put(1)
+
+    actor = till()
+    queue = Queue(durable=True)
+    get(run_twice.remote(harmless))
+    in_a_task(lambda: get(actor.add.remote(1)))
+    assert not warnings_in(cluster, "without an idempotency key")
+    get([run_twice.options(scheduling_strategy="SPREAD").remote(lambda: get(actor.add.remote(1))) for _ in range(4)])
+    get(run_twice.remote(lambda: in_a_task(lambda: in_a_task(lambda: get(actor.boxed.remote())))))
+    first, second = warnings_in(cluster, "without an idempotency key")
+    assert "run_twice is running again, and calls Till.add" in first
+    assert "was submitted by a task that is running again, and calls Till.boxed" in second
+
+
+@simulated(nodes=1)
+def test_a_reconstruction_gets_the_warning(cluster):
+    actor = till()
+    get(actor.read.remote())
+    host = add_spot(cluster)
+    ref = ftray.remote(**SPOT)(lambda target: (get(target.add.remote(1)), bytes(LARGE))).remote(actor)
+    ftray.wait([ref], fetch_local=False)
+    cluster.kill_node(host)
+    add_spot(cluster)
+    assert get(ref)[0] == 2
+    assert len(warnings_in(cluster, "calls Till.add of a durable actor without an idempotency key")) == 1
+
+
+@simulated(nodes=1)
+def test_a_restarted_job_gets_the_warning_for_actors_that_it_has_not_created(cluster):
+    def restarted_driver():
+        core = cluster.world.join_as_driver()
+        record_restart(core, Restart((first_job,)))
+        get(in_a_task(till).pair.remote())
+        get(ftray.get_actor("till").add.remote(1))
+        in_a_task(lambda: get(ftray.get_actor("till").boxed.remote()))
+        joining.leave(core, node_ends=False)
+
+    actor = till(name="till", lifetime="detached")
+    first_job = get_core().runtime.job_id
+    process = cluster.world.cluster.home.machine.spawn("driver", restarted_driver)
+    wait_until(lambda: not process.alive, 30, "the second driver ends")
+    first, second = warnings_in(cluster, "the job was restarted, and calls")
+    assert "Till.add" in first and "Till.boxed" in second
+    ftray.kill(actor)

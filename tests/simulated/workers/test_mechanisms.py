@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from support.keyed_calls import till
 from support.processes import ROOT, overlap_max
 from support.simulation import SimulatedCluster
 
@@ -269,6 +270,19 @@ def call_whose_error_is_not_read(cluster, effects):
     result = ftray.get(reader.read.remote(effects, [1]))
     time.sleep(1)
     return result, any("Unhandled error" in line for line in cluster.world.sim.log)
+
+
+@turned_off_by("warn_of_repeated_calls")
+def retried_task_that_calls_a_durable_actor(cluster, effects):
+    @ftray.remote(num_cpus=0, retry_exceptions=True)
+    def add(actor):
+        count = ftray.get(actor.add.remote("entry"))
+        effects.add("added", count)
+        return 1 / (count - 1)
+
+    cluster.add_node(1)
+    result = ftray.get(add.remote(till()))
+    return result, any("without an idempotency key" in line for line in cluster.world.sim.log)
 
 
 @turned_off_by("warn_of_deadlocks")
