@@ -363,7 +363,7 @@ def remote(*args: Any, **options: Any) -> Any:
     - `durable` (bool; default: `False`): whether the actor keeps its state through restarts. If so, `max_restarts` and
       `max_task_retries` default to -1.
     - `checkpoint_every` (int; default: 1): a durable actor saves its state after this many calls, and logs the calls in
-      between.
+      between. Its methods must then be deterministic, so prefer `ftray.util.DurableDict` for large state.
     - `max_idempotency_keys` (int; default: 1,000,000): how many idempotency keys a durable actor remembers.
     - `max_concurrency` (int; default: 1, or 1,000 for an async actor): the most calls that run at once.
     - `concurrency_groups` (dict of names and ints; default: none): groups of methods, each with its own such limit.

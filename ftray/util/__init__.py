@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 _WHERE = {
     "ActorPool": "ftray.util.actor_pool",
+    "DurableDict": "ftray.util.durable_dict",
     "as_completed": "ftray.util.completion",
     "map_unordered": "ftray.util.completion",
     "prefetch": "ftray.util.prefetching",
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from ftray.util.debug import disable_log_once_globally as disable_log_once_globally
     from ftray.util.debug import enable_periodic_logging as enable_periodic_logging
     from ftray.util.debug import log_once as log_once
+    from ftray.util.durable_dict import DurableDict as DurableDict
     from ftray.util.executor import FtrayExecutor as FtrayExecutor
     from ftray.util.prefetching import prefetch as prefetch
     from ftray.util.serialization import deregister_serializer as deregister_serializer

@@ -78,11 +78,11 @@ class ActorExport:
         `StandIn`s. With `checkpoint_every` this is the state before `calls`.
         """
         codec = StateCodec(_stand_in(self.class_name), 0)
-        data = DurableLog.restore(self.entries).state
+        log = DurableLog.restore(self.entries)
         try:
-            instance = codec.load(data, _reference, partial(_find, strict=False))
+            instance = codec.load(log.state, _reference, partial(_find, strict=False), log.entries.items)
         except Exception:
-            instance = codec.load(data, _reference, partial(_find, strict=True))
+            instance = codec.load(log.state, _reference, partial(_find, strict=True), log.entries.items)
         return vars(instance).get("_state", vars(instance)) if isinstance(instance, StandIn) else instance
 
     @cached_property

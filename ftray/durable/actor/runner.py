@@ -246,7 +246,8 @@ class CallRunner:
             self.loop.cancel_tasks()  # they belong to the old instance
         self.methods = ActorMethods(self._spec, None)  # first: both instances may not fit in memory
         try:
-            self.methods = ActorMethods(self._spec, self._load(partial(self._codec.load, log.state, on_ref)))
+            load = partial(self._codec.load, log.state, on_ref, rows=log.entries.items)
+            self.methods = ActorMethods(self._spec, self._load(load))
         except Exception as error:
             raise SerializationError(
                 f"the saved state of the durable actor {name} cannot be loaded: {type(error).__name__}: {error}. "

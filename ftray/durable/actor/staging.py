@@ -19,6 +19,7 @@ from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
 from ftray.durable.actor.resends import unavailable
+from ftray.durable.actor.row_references import RowReferences
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.records import size_of_call
@@ -61,6 +62,7 @@ class Stager:
         self._commits = commits
         self._callers = callers
         self._references = references
+        self._row_references = RowReferences(references)
         self._outbox = outbox
         self._large = large
         self._keyed = keyed
@@ -96,10 +98,11 @@ class Stager:
             started_s = system.perf_counter()
             state, refs = self._codec.dump(self._runner.methods.instance)
             size = len(state) + replies_bytes
-            if size > CONTENT_BYTES_MAX:
+            if size + self._codec.rows.size_bytes > CONTENT_BYTES_MAX:
                 raise self._codec.too_large()
             elapsed_s = system.perf_counter() - started_s
-            if calls and (warning := self._costs.warning(calls[-1].message.method, elapsed_s, len(state))):
+            shared = self._codec.shared_entries
+            if calls and (warning := self._costs.warning(calls[-1].message.method, elapsed_s, len(state), shared)):
                 log.warning("%s", warning)
         self._stage(size, state, refs, logged, cleared)
 
@@ -129,6 +132,9 @@ class Stager:
             refs = None
         if refs:
             references.add(refs)
+        rows = None if state is None else self._codec.rows.take_changes()
+        if rows is not None:
+            self._row_references.count(rows)
         has_keys = bool(self._calls.batch_keys)
         keyed_with_refs = self._keyed.count_references() if has_keys else []
         if references.due:
@@ -145,6 +151,9 @@ class Stager:
                 self._log.set_state(state)
             elif logged:
                 self._log.add_calls(logged)
+            if rows is not None:
+                self._log.entries.apply(rows.rows)
+                commits.release(self._row_references.on_staged(rows))
             if refs is not None:
                 commits.release(references.remove(self._state_refs))
                 self._state_refs = refs

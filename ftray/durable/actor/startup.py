@@ -91,7 +91,7 @@ def start_durable(
     log.begin_epoch(int(system.wall_time()))
     unleased_s = system.monotonic() + LEASE_WAIT_S
     renamed: dict[bytes, bytes] = {}
-    codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX, replays=spec.checkpoint_every > 1)
+    codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX, replays=spec.checkpoint_every > 1, has_rows=True)
     packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
     calls = _call_table(runtime, spec, log, state.actor_class)
     commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)

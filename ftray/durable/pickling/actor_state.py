@@ -7,8 +7,9 @@ Role: shell. Pickle's own protocol decides what is saved, so `__getstate__`, `__
 - The actor's class is not in the pickle: every incarnation has it. Other classes that go by value are pickled once.
   Class attributes are therefore not state, as for a class that is imported.
 - Views, maps of files, sentinels and gradients are kept, and what cannot be kept gets a warning (`durable/`).
+- The entries of a `DurableDict` are separate pickles (`entry_rows.py`).
 
-Rule: the result is a standard pickle, which an earlier release loads too.
+Rule: the result is a standard pickle, which an earlier release loads too unless it has a `DurableDict`.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ from __future__ import annotations
 import copyreg
 import pickle
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from io import BytesIO
 from typing import Any
 
 from ftray.durable.pickling import sentinels
 from ftray.durable.pickling.audit import Audit
+from ftray.durable.pickling.entries import Entries
+from ftray.durable.pickling.entry_rows import RowLoader, Rows, RowWriter
 from ftray.durable.pickling.set_layouts import restore_layout
-from ftray.durable.pickling.state_pickler import StatePickler, StateTooLargeError
+from ftray.durable.pickling.sharing import SharingCheck
+from ftray.durable.pickling.state_pickler import SET_LAYOUTS, StatePickler, StateTooLargeError
 from ftray.durable.pickling.variables import Reach
 from ftray.exceptions import FtrayError, SerializationError
 from ftray.serialization.codec import attempt
@@ -35,8 +39,6 @@ from ftray.serialization.reductions import PROTOCOL
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"
 """The prefix of a pickle of just `__dict__`, which is five times as fast for an instance that has only numbers."""
-_SET_LAYOUTS = b"set layouts"
-"""The prefix of a second pickle (`set_layouts.py`), which an earlier release ignores."""
 _WARNED = b"warned"
 """The suffix after the checksums of the warnings that were given. They follow the pickle, so that no restart repeats a
 warning."""
@@ -80,15 +82,16 @@ def _reported_in(data: bytes) -> set[int]:
 
 
 class _StateUnpickler(pickle.Unpickler):
-    def __init__(self, data: bytes, cls: type, find: Callable[[str, str], Any] | None) -> None:
+    def __init__(self, data: bytes, cls: type, find: Callable[[str, str], Any] | None, rows: RowLoader) -> None:
         self._file = BytesIO(data)
         super().__init__(self._file)
         self._cls = cls
         self._find = find
+        self._rows = rows
 
     def load_state(self) -> Any:
         instance = self.load()
-        if self._file.read(len(_SET_LAYOUTS)) == _SET_LAYOUTS:
+        if self._file.read(len(SET_LAYOUTS)) == SET_LAYOUTS:
             for layout in self.load():
                 restore_layout(*layout)
         return instance
@@ -97,15 +100,20 @@ class _StateUnpickler(pickle.Unpickler):
         if (module, name) == (actor_class.__module__, actor_class.__name__):
             cls = self._cls
             return lambda: cls
-        return (self._find or super().find_class)(module, name)
+        return self._rows.stand_ins.get((module, name)) or (self._find or super().find_class)(module, name)
 
 
 class StateCodec:
     """Pickles and loads the instances of one class, in one thread at a time."""
 
-    def __init__(self, cls: type, bytes_max: int, warns: bool = True, replays: bool = False) -> None:
+    def __init__(
+        self, cls: type, bytes_max: int, warns: bool = True, replays: bool = False, has_rows: bool = False
+    ) -> None:
         """Create the codec before the actor's constructor runs. `warns`: it logs what a restart would lose.
-        `replays`: calls are replayed on a loaded state, so its sets must keep their order."""
+        `replays`: calls are replayed on a loaded state, so its sets must keep their order. `has_rows`: the caller
+        stores the changes of `rows` with each pickle. Otherwise a `DurableDict` is pickled whole."""
+        self._has_rows = has_rows
+        self.rows = Rows()
         self._replays = replays
         self._cls = cls
         self._bytes_max = bytes_max
@@ -116,13 +124,25 @@ class StateCodec:
 
     def _inspect_class(self) -> None:
         reach = Reach(self._cls, [self._cls], whole_classes=True)
-        self._pickler = StatePickler(self._cls, actor_class, sentinels.Sentinels(self._cls, reach))
+        named = sentinels.Sentinels(self._cls, reach)
+        self._pickler = StatePickler(self._cls, actor_class, named)
+        row_pickler = StatePickler(self._cls, actor_class, named)
+        self._row_writer = RowWriter(self.rows, row_pickler, SharingCheck(named.has), self._bytes_max, self._replays)
+        if self._has_rows:
+            self._pickler.set_reducer(Entries, self._row_writer.reduce)
         self._audit = Audit(self._cls, reach, self._reported) if self._warns else None
+
+    @property
+    def shared_entries(self) -> int:
+        """How many entries of `DurableDict`s were in the last pickle, instead of in rows."""
+        return self._row_writer.shared_count
 
     def dump(self, instance: Any) -> tuple[bytes, list[Any]]:
         """The pickle and the references in it. Raises SerializationError, which names the attribute at fault."""
         audit = self._audit
         if self._plain and type(instance) is self._cls and _NUMBERS.issuperset(map(type, vars(instance).values())):
+            if self.rows.size_bytes:
+                self._row_writer.end_commit(True)
             data = _ATTRIBUTES + pickle.dumps(vars(instance), PROTOCOL)
             if audit is not None:
                 audit.check(instance, (), (), ())
@@ -130,15 +150,17 @@ class StateCodec:
         pickler = self._pickler
         before = audit.counts() if audit is not None else ()
         outer = context.refs
+        is_complete = False
         try:
             parts, refs = pickler.dump_state(instance, self._bytes_max)
             after = audit.counts() if audit is not None and before else before
-            if self._replays and (layouts := pickler.dump_set_layouts(parts)):
-                parts += [_SET_LAYOUTS, *layouts]
+            if self._replays:
+                parts += pickler.dump_set_layouts(parts)
             if audit is not None:
                 audit.check(instance, before, after, pickler.losses)
             if self._reported:
                 parts.append(self._trailer())
+            is_complete = True
             return b"".join(parts), refs
         except StateTooLargeError:
             raise self.too_large() from None
@@ -147,16 +169,27 @@ class StateCodec:
         finally:
             context.refs = outer
             pickler.release()
+            if self.rows.dicts:
+                self._row_writer.end_commit(is_complete)
 
     def _trailer(self) -> bytes:
         count = len(self._reported)
         return struct.pack(f"<{count}IB", *sorted(self._reported), count) + _WARNED
 
     def load(
-        self, data: bytes, on_ref: Callable[..., Any] | None = None, find: Callable[[str, str], Any] | None = None
+        self,
+        data: bytes,
+        on_ref: Callable[..., Any] | None = None,
+        find: Callable[[str, str], Any] | None = None,
+        rows: Mapping[bytes, bytes] | None = None,
     ) -> Any:
         """Loads an instance. Propagates the errors of `__setstate__`. `find(module, name)` replaces the import of other
-        globals."""
+        globals. `rows` are those that were stored with `data`."""
+
+        def unpickle(pickled: bytes) -> Any:
+            return _StateUnpickler(pickled, self._cls, find, loader).load_state()
+
+        loader = RowLoader(rows or {}, unpickle)
         instance: Any
         if data.startswith(_ATTRIBUTES):
             instance = self._cls.__new__(self._cls)  # type: ignore[call-overload]
@@ -170,9 +203,10 @@ class StateCodec:
             outer = sentinels.loading.set((self._cls, {}))
             try:
                 with loading_refs(on_ref):
-                    instance = _StateUnpickler(data, self._cls, find).load_state()
+                    instance = unpickle(data)
             finally:
                 sentinels.loading.reset(outer)
+        self.rows = loader.finish()
         self._reported |= _reported_in(data)
         self._inspect_class()  # Loading may have replaced classes' attributes, and set variables.
         return instance

@@ -73,6 +73,9 @@ class Sentinels:
         if space.get("__name__") == module:
             self._add(_MODULE, [global_of(space, name) for name, value in list(space.items()) if type(value) is kind])
 
+    def has(self, value: Any) -> bool:
+        return type(value) in self.kinds and self.reduce(value) is not NotImplemented
+
     def reduce(self, value: Any, in_class: bool = False) -> Any:
         """Reduces a sentinel, or returns NotImplemented for any other value. `in_class`: it is a part of a class that
         is pickled by value."""

@@ -32,6 +32,8 @@ from ftray.serialization.reductions import PROTOCOL, Call
 
 Reducer = Callable[[Any], Any]
 
+SET_LAYOUTS = b"set layouts"
+"""The prefix of a second pickle (`set_layouts.py`), which an earlier release ignores."""
 _STORE = pickle.MEMOIZE + pickle.POP
 _NEW_SET = pickle.EMPTY_SET + pickle.MEMOIZE
 _NO_TABLE = pickle.NONE + _STORE
@@ -113,6 +115,11 @@ class StatePickler(ValuePickler):
         self._task_holds: Counter[int] | None = None
         self._extras = True
         self._has_extras = False
+        self.reduce_class: Callable[[bytes], Any] = lambda pickled: (pickle.loads, (pickled,))
+        """Makes the reduction of a class that goes by value, from its own pickle."""
+
+    def set_reducer(self, kind: type, reducer: Reducer) -> None:
+        self._reducers[kind] = reducer
 
     @property
     def losses(self) -> list[Loss]:
@@ -178,7 +185,7 @@ class StatePickler(ValuePickler):
             text = "has another order after a restart, because the state is too large to save that"
             self.losses.append(Loss(layouts[0][0], f"{text}. Do not depend on it with checkpoint_every."))
             return []
-        return sink.parts
+        return [SET_LAYOUTS, *sink.parts] if layouts else []
 
     def release(self) -> None:
         """Drops all references to the state."""
@@ -242,7 +249,7 @@ class StatePickler(ValuePickler):
         reduced = super().reducer_override(obj)
         if isinstance(obj, type):
             if type(reduced) is tuple and len(reduced) > 2:  # by value
-                reduced = pickle.loads, (self._dump_class(obj),)
+                reduced = self.reduce_class(self._dump_class(obj))
             self._known[id(obj)] = obj, reduced
         elif type(obj) is FunctionType and obj.__closure__ and type(reduced) is tuple:
             reduced = self._with_shared_cells(obj.__closure__, reduced)

@@ -6,12 +6,18 @@ Role: as `nodes.py`. Ray has no durable actors, so its figures are those of an o
 from __future__ import annotations
 
 import itertools
+import os
 import time
+from collections.abc import Callable
 from typing import Any
 
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import IN_FLIGHT, Samples, rates
 from ftray.perf.micro.nodes import SPARE, Nodes
+
+KEYS = 1_000_000
+ENTRIES = 100_000
+ENTRY_BYTES = 1_000
 
 
 def _counter(nodes: Nodes, place: str) -> Any:
@@ -66,6 +72,48 @@ def read_only_call(system: Any) -> Samples:
 
 def large_result(system: Any) -> Samples:
     return _times_plain(system, "export", 1, 3)
+
+
+def keyed_call(system: Any) -> Samples:
+    """The time of a call with a new idempotency key, in times that of one without. The actor has a million keys."""
+    keys = map("order-{}".format, itertools.count())
+    with Nodes(system) as nodes:
+        plain, keyed = (_counter(nodes, "node1") for _ in range(2))
+
+        def call_with_key() -> Any:
+            return keyed.add.options(idempotency_key=next(keys)).remote()
+
+        for _ in range(KEYS // IN_FLIGHT):
+            system.get([call_with_key() for _ in range(IN_FLIGHT)])
+        while True:
+            yield _time_s(system, call_with_key, IN_FLIGHT) / _time_s(system, lambda: plain.add.remote(), IN_FLIGHT)
+
+
+def small_write(system: Any) -> Samples:
+    """The time of a write of 1 kB to a `DurableDict` of 100 MB, in times that to an empty one.
+
+    A sample writes more than the state's size, so it includes a compaction."""
+
+    class Store:
+        def __init__(self, entries: int) -> None:
+            self.values = system.util.DurableDict((key, os.urandom(ENTRY_BYTES)) for key in range(entries))
+
+        def write(self) -> None:
+            self.values[0] = os.urandom(ENTRY_BYTES)
+
+    with Nodes(system) as nodes:
+        stores = [nodes.on("node1", Store, durable=True).remote(entries) for entries in (0, ENTRIES)]
+        system.get([store.write.remote() for store in stores])
+        while True:
+            turns = [[_time_s(system, x.write.remote, IN_FLIGHT) for x in stores] for _ in range(ENTRIES // IN_FLIGHT)]
+            yield sum(large_s for _, large_s in turns) / sum(empty_s for empty_s, _ in turns)
+
+
+def _time_s(system: Any, call: Callable[[], Any], count: int) -> float:
+    started = time.perf_counter()
+    for _ in range(count):
+        system.get(call())
+    return time.perf_counter() - started
 
 
 def failover(system: Any) -> Samples:

@@ -322,6 +322,21 @@ ROWS: tuple[Row, ...] = (
         limit=2,
     ),
     _of_ours(
+        "durable-keyed",
+        "durable call with an idempotency key, a million keys, against one without",
+        "×",
+        "durable:keyed_call",
+        limit=1.2,
+    ),
+    _of_ours(
+        "durable-dict",
+        "small write to a DurableDict of 100 MB, against an empty one",
+        "×",
+        "durable:small_write",
+        repeats=1,
+        limit=2,
+    ),
+    _of_ours(
         "durable-failover", "durable actor's answer after its node's SIGKILL", "ms", "durable:failover", limit=300
     ),
     _self_started(

@@ -304,6 +304,30 @@ def test_durable_actors_and_references_survive_crashes_on_nodes_of_both_releases
         assert driver.communicate()[0].split() == ["1", "2", "3", "value"] * 2
 
 
+@pytest.mark.slow
+def test_an_actor_of_the_previous_release_refuses_an_idempotency_key(previous: Path, cluster: MixedCluster) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
+    code = """if True:
+        import sys, ftray
+        ftray.init(address=sys.argv[1])
+
+        @ftray.remote(durable=True, num_cpus=0, resources={"old": 1})
+        class Counter:
+            value = 0
+            def add(self):
+                self.value += 1
+                return self.value
+
+        counter = Counter.remote()
+        try:
+            ftray.get(counter.add.options(idempotency_key="a").remote(), timeout=30)
+        except AttributeError as error:
+            print("needs a newer ftray" in str(error), ftray.get(counter.add.remote(), timeout=30))
+    """
+    assert cluster.python(ROOT, "head", "-c", code, cluster.heads[0]).communicate()[0].split() == ["True", "1"]
+
+
 PROGRESS_AND_KEPT_PIECES = """
 import os, sys, ftray
 

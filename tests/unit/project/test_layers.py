@@ -51,6 +51,7 @@ LOGIC = (
     "ftray.requirements",
     "ftray.runtime_env",
     "ftray.user_input",
+    "ftray.wire.durable_calls",
     "ftray.wire.fence_messages",
     "ftray.wire.frames",
     "ftray.wire.group_messages",
@@ -181,7 +182,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.tasks": (*OWNER_LOGIC, "ftray.ownership"),
     "ftray.memory.heap_estimates": (*LEAVES, "ftray.tasks"),
     "ftray.lineage": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
-    "ftray.durable.log": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
+    "ftray.durable.log": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks", "ftray.wire.durable_calls"),
     "ftray.durable.pickling": (*LEAVES, SYSTEM, "ftray.wire", "ftray.serialization"),
     "ftray.scheduling": (
         *LEAVES,
