@@ -154,7 +154,7 @@ def with_drill(rng: Random, program: s.Program) -> s.Program:
     return s.Program(program.shape, (*program.steps, drill))
 
 
-def line_of(step: s.Drill) -> str:
+def line_of(step: s.Payroll | s.Backlog) -> str:
     how = f'count={step.count}, wrap="{step.wrap}", size={step.padding}'
     if isinstance(step, s.Payroll):
         call = f'payroll({step.id}, {how}, maker="{step.maker}", stamped={step.stamped}, waits={step.waits})'
@@ -180,6 +180,8 @@ def check(step: s.Drill, outcome: Outcome, faults: FaultSummary) -> Iterator[Vio
 
 def _errors(step: s.Drill, faults: FaultSummary) -> set[str]:
     if not faults.total:
+        return set()
+    if isinstance(step, s.Billing) and faults.total == faults.driver_lost and not faults.stalls:
         return set()
     errors = {e.ACTOR_DIED, e.UNAVAILABLE, e.CRASHED, e.NODE_DIED, e.NO_HEAD, e.NO_MEMORY, *e.NO_ROOM}
     if isinstance(step, s.Payroll) or faults.may_lose_all_copies or faults.corruptions:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from ftray.chaos.programs import accounts, drills
+from ftray.chaos.programs import accounts, billing, drills
 
 IMPORTS = """\
 import asyncio  #? async
@@ -20,8 +20,9 @@ import zlib
 import trio  #? trio
 
 import ftray
-from ftray import system  #? drills
+from ftray import system  #? system
 from ftray.chaos.programs import Probe, Reporter
+from ftray.util import DurableDict  #? billing
 from ftray.util import get_placement_group  #? own_group
 from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
@@ -160,6 +161,7 @@ def pass_box(step, box, padding=0):
 """,
     "accounts": accounts.SOURCE,
     "drills": drills.SOURCE,
+    "billing": billing.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import NamedTuple, assert_never
 
-from ftray.chaos.programs import accounts, drills, library
+from ftray.chaos.programs import accounts, billing, drills, library
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.ledger import is_reading
@@ -157,8 +157,11 @@ class _Renderer:
             case s.Transfer() | s.Collect() | s.Inspect() | s.Audit():
                 yield accounts.line_of(self._program, step)
             case s.Payroll() | s.Backlog():
-                self._features.update(("drills", "sleep", "async", "trio"))
+                self._features.update(("drills", "system", "sleep", "async", "trio"))
                 yield drills.line_of(step)
+            case s.Billing():
+                self._features.update(("billing", "system"))
+                yield billing.line_of(step)
             case s.Enqueue():
                 yield f"{step.target}.put([{step.ref}])"
             case s.Dequeue():

@@ -18,6 +18,7 @@ _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
     s.Transfer: [{"receipts": "drop"}, {"sleep_ms": 0}, {"background": False}],
     s.Payroll: [{"count": 2}, {"padding": 0}, {"wrap": "none"}, {"maker": "task"}, {"stamped": False}],
     s.Backlog: [{"count": 2}, {"padding": 0}, {"wrap": "list"}, {"style": "plain"}],
+    s.Billing: [{"count": 2}, {"padding": 0}, {"crash_at": None}, {"checkpoint_every": 0}, {"durable_dict": False}],
     s.Put: [{"copies": 1}],
     s.Group: [{"wait": False}, {"strategy": "PACK"}],
     s.Prefetch: [{"wait": False}],

@@ -417,7 +417,18 @@ class Backlog(_Step, frozen=True):
     sleep_ms: int = 0
 
 
-Drill = Payroll | Backlog
+class Billing(_Step, frozen=True):
+    """Several callers charge the same `count` orders to a detached durable actor, with idempotency keys."""
+
+    count: int = 2
+    padding: int = 0
+    crash_at: int | None = None
+    """The order during which the actor crashes."""
+    checkpoint_every: int = 0
+    durable_dict: bool = False
+
+
+Drill = Payroll | Backlog | Billing
 
 
 def _receivers(payments: Iterable[Payment]) -> tuple[str, ...]:

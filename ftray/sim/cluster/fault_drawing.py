@@ -123,6 +123,22 @@ def add_crash_at_drill(rng: Random, program: Program, faults: tuple[Fault, ...])
     return (*faults, Fault(kind, "run", program.steps[-1].id, log_uniform(rng, 10.0, 2_000.0), duration_ms=duration_ms))
 
 
+def add_faults_at_billing(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+) -> tuple[Fault, ...]:
+    """The till of the program's last step may lose its worker or node, and the driver may be lost meanwhile."""
+    kinds = []
+    if "crash" in groups and rng.random() < 0.5:
+        kinds.append(rng.choice((Kind.KILL_WORKER, Kind.KILL_NODE)))
+    has_detached = any(isinstance(step, Account) and step.detached for step in program.steps)
+    if "driver" in groups and not has_detached and rng.random() < 0.6:
+        kinds.append(rng.choice((Kind.KILL_DRIVER, Kind.KILL_DRIVER, Kind.KILL_DRIVER_NODE)))
+    for kind in kinds:
+        duration_ms = _draw_duration(rng, Kind.KILL_NODE) if kind in (Kind.KILL_NODE, Kind.KILL_DRIVER_NODE) else 0.0
+        faults = (*faults, Fault(kind, "run", program.steps[-1].id, log_uniform(rng, 1, 80), duration_ms=duration_ms))
+    return faults
+
+
 def add_faults_at_accounts(
     rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
 ) -> tuple[Fault, ...]:

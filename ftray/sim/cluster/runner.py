@@ -26,6 +26,7 @@ from ftray import system
 from ftray.api.startup import joining
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, judge_resumed, run_program
+from ftray.chaos.programs.billing import repeated_part
 from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Call
 from ftray.config import Config
@@ -94,6 +95,8 @@ class World:
         self.where: Callable[[], str] = str
         self.checks_history = False
         self.lacked_copies = False
+        self.restarted_driver: Callable[[], object] | None = None
+        """What a new driver runs if a fault ends the first, once the faults are over."""
         self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else ""
         self._began_s = time.process_time()
         self._progress_ms = 0.0
@@ -164,6 +167,10 @@ class World:
         injector.driver = None
         if injector.driver_lost and finished.is_set():  # Without its node it can release nothing.
             may_leave.set()
+        if self.report.ok and injector.driver_lost and self.restarted_driver is not None:
+            finished = Flag()
+            may_leave = Flag()
+            process = self._restart_driver(partial(self._drive, self.restarted_driver, finished, may_leave), finished)
         if self.report.ok:
             self._await_release()
         if self.report.ok and self.checks_history:
@@ -201,6 +208,15 @@ class World:
         may_leave.wait()
         joining.leave(core, node_ends=False)
 
+    def _restart_driver(self, drive: Callable[[], None], finished: Flag) -> Process:
+        home = self.cluster.home
+        self._run_until(lambda: bool(home.running) and not self.injector.active, lambda: "a fault never ends")
+        self.sim.note("the driver is restarted")
+        process = home.machine.spawn("driver", drive)
+        self._run_until(finished.is_set, lambda: f"the new driver hangs {self.where()}\n{_stack(process)}", "hang")
+        self.injector.driver = None
+        return process
+
     def _await_release(self) -> None:
         self.note_progress()
         self._run_until(lambda: not self.injector.active, lambda: "a drain or another fault never ends")
@@ -218,7 +234,8 @@ class World:
         self._run_until(is_clean, lambda: "never released: " + "\n".join(invariants.leaks(self.cluster)))
 
     def _await_true_history(self) -> None:
-        untruths = partial(history_check.untruths, self.cluster, self.injector.driver_lost)
+        has_failed = self.injector.driver_lost and self.restarted_driver is None
+        untruths = partial(history_check.untruths, self.cluster, has_failed)
         self._run_until(lambda: next(untruths(), None) is None, lambda: "\n".join(untruths()))
 
     def _run_until(self, done: Callable[[], bool], stuck: Callable[[], str], signature: str = "") -> None:
@@ -388,6 +405,8 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     probe.on_progress = on_progress
     world.where = probe.where
     world.checks_history = True
+    if (repeated := repeated_part(program)).steps:
+        world.restarted_driver = partial(run_program, repeated, probe)
     if world.run(partial(run_program, program, probe), judge_first).ok and program.shape.checkpoints:
         world.sim.note("a new driver resumes the program")
         world.sim.run(world.sim.now_ms + SETTLE_MS)

@@ -27,6 +27,7 @@ from ftray.chaos.programs import (
     with_progress,
     with_progress_loops,
 )
+from ftray.chaos.programs.billing import with_billing
 from ftray.chaos.programs.drills import with_drill
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
@@ -50,6 +51,7 @@ SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
+    "billing": 0.15,
 }  # fmt: skip
 """The share of swarm seeds that have each variation."""
 Variations = dict[str, random.Random]
@@ -140,6 +142,9 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         program = with_drill(drill, program)
         if "crash" in choices.groups and drill.random() < AT_DRILL_SHARE:
             faults = fault_drawing.add_crash_at_drill(drill, program, faults)
+    if shape.durable and (billing := varied.get("billing")):
+        program = with_billing(billing, program)
+        faults = fault_drawing.add_faults_at_billing(billing, program, faults, choices.groups)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
 
 

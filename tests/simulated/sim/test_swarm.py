@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from ftray.chaos.faults import Fault
+from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape, library, render
-from ftray.chaos.programs.steps import Actor, Arg, Backlog, Call, Drop, Pause, Payroll, Read, Where
+from ftray.chaos.programs.steps import Actor, Arg, Backlog, Billing, Call, Drop, Pause, Payroll, Read, Where
 from ftray.config import config_from
 from ftray.durable.log.similarity import Similarity
 from ftray.memory.node import monitor as memory_monitor
@@ -18,6 +18,8 @@ from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
 from ftray.sim.cluster.settings import EXTREMES
 from ftray.user_input.files import Document
+from ftray.wire.durable_calls import with_key
+from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 
@@ -214,10 +216,28 @@ def test_a_payroll_is_right_in_a_job_whose_tasks_have_checkpoint_tickets():
             lambda _: [],
             "the backlog raised",
         ),
+        (Billing(1), "worker.submission.actor_submitter.with_key", lambda method, key: method, "has delivered [0, 0"),
+        (
+            Billing(1, count=4, crash_at=3, durable_dict=True),
+            "durable.pickling.sharing._Graph.held_from_outside",
+            lambda _: [],
+            "has delivered [",
+        ),
     ],
-    ids=["payroll", "backlog"],
+    ids=["payroll", "backlog", "keys", "aliases"],
 )
 def test_a_drill_finds_the_mistake_that_it_is_for(monkeypatch, step, target, mistake, symptom):
     passed(scenario([step]))
     monkeypatch.setattr(f"ftray.{target}", mistake)
     assert symptom in run_scenario(scenario([step])).message
+
+
+@pytest.mark.parametrize("kind", [FaultKind.KILL_DRIVER, FaultKind.KILL_DRIVER_NODE])
+def test_a_restarted_driver_repeats_a_billing(monkeypatch, kind):
+    def key_of_this_job(method, key):
+        return with_key(method, key + get_core().runtime.job_id.hex())
+
+    restarted = scenario([Billing(1, count=6)], Fault(kind, "run", 1, 15.0, duration_ms=100.0), driver_on_head=False)
+    assert times_ms(passed(restarted), "the driver is restarted")
+    monkeypatch.setattr("ftray.worker.submission.actor_submitter.with_key", key_of_this_job)
+    assert "has delivered [0, 0" in run_scenario(restarted).message
