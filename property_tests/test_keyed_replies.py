@@ -9,7 +9,7 @@ from ftray.durable.log.keyed_replies import SMALL_BYTES, KeyedReplies, stored_ke
 from ftray.durable.log.records import DurableLog, size_of
 
 KEYS_MAX = 3
-LARGE = bytes(SMALL_BYTES)
+LARGE = bytes(SMALL_BYTES + 1)
 calls = st.tuples(st.sampled_from([b"a", b"b", b"c", b"d", b"e"]), st.sampled_from([b"small", LARGE]))
 
 

@@ -47,7 +47,7 @@ from ftray.durable.log.call_states import (
 from ftray.durable.log.keyed_replies import KeyedReplies, stored_key
 from ftray.durable.log.records import DurableLog, Reply, size_of
 from ftray.ids import NO_CALLER, CallerId, CallKey
-from ftray.wire.durable_calls import KEY_MARK, split_key, with_key
+from ftray.wire.durable_calls import KEY_MARK, with_key
 from ftray.wire.messages import PushActorTask
 
 ALONE_FROM_ATTEMPT = 2
@@ -122,9 +122,11 @@ def _move_all(calls: Iterable[IncomingCall], state: CallState) -> None:
 
 
 def _take_idempotency_key(call: IncomingCall) -> None:
-    method, call.idempotency_key = split_key(call.message.method)
-    call.message.method = sys.intern(method)
-    call.stored_key = stored_key(call.idempotency_key)
+    message = call.message
+    method, _, key = message.method.partition(KEY_MARK)  # `split_key`, inlined
+    message.method = sys.intern(method)
+    call.idempotency_key = key
+    call.stored_key = stored_key(key)
 
 
 class CallTable(Generic[C]):

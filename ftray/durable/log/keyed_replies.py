@@ -22,8 +22,8 @@ from ftray.ids import CallKey
 
 KEYS_DEFAULT = 1_000_000
 REPLIES_BYTES_DEFAULT = 256 << 20
-SMALL_BYTES = 192
-"""A reply up to this `size_of`, which is a value of 128 bytes, lasts as long as its key."""
+SMALL_BYTES = 128
+"""A single value up to this size, without references, lasts as long as its key."""
 STORED_KEY_BYTES = 20
 
 
@@ -52,39 +52,44 @@ class KeyedReplies:
         items = self._table.items
         self._order = deque(sorted(items, key=lambda key: items[key].serial))
         self._serial = items[self._order[-1]].serial if items else 0
-        self._large: OrderedDict[bytes, int] = OrderedDict()
+        self._counted: OrderedDict[bytes, int] = OrderedDict()
         """The sizes of the replies that count against the budget, oldest first."""
-        self._large_bytes = 0
+        self._counted_bytes = 0
         self.released: list[bytes] = []
         """The keys of the replies with references that were dropped. The shell empties the list."""
         self.expired_count = 0
         """The number of keys that this incarnation has dropped."""
         for key in self._order:
-            if (reply := items[key].reply) is not None and (size := size_of(reply)) > SMALL_BYTES:
-                self._large[key] = size
-                self._large_bytes += size
+            if (reply := items[key].reply) is not None and (type(reply) is not bytes or len(reply) > SMALL_BYTES):
+                self._count(key, reply)
 
     def add(self, key: bytes, method: str, num_returns: int, reply: bytes | Reply, call_key: CallKey) -> None:
         """Stores the reply of a call whose method has run, and drops what exceeds the limits."""
         table = self._table
-        if (former := table.items.get(key)) is None:
-            serial = self._serial = self._serial + 1
-            self._order.append(key)
-        else:
-            serial = former.serial
+        order = self._order
+        self._serial += 1
+        keyed = KeyedReply(self._serial, method, num_returns, reply)
+        if key in table.items:
+            keyed.serial = table.items[key].serial
             self._release(key)
-        raised_by = call_key if type(reply) is Reply and reply.mro else b""
-        table.set(key, KeyedReply(serial, method, num_returns, reply, raised_by))
-        if (size := size_of(reply)) > SMALL_BYTES:
-            while self._large and self._large_bytes + size > self._bytes_max:
-                self.drop_reply(next(iter(self._large)))
-            self._large[key] = size
-            self._large_bytes += size
-        while len(self._order) > self.keys_max:
-            oldest = self._order.popleft()
-            self._release(oldest)
+        else:
+            order.append(key)
+        if type(reply) is not bytes or len(reply) > SMALL_BYTES:
+            keyed.raised_by = call_key if type(reply) is Reply and reply.mro else b""
+            self._count(key, reply)
+            while self._counted_bytes > self._bytes_max and len(self._counted) > 1:
+                self.drop_reply(next(iter(self._counted)))
+        table.set(key, keyed)
+        while len(order) > self.keys_max:
+            oldest = order.popleft()
+            if oldest in self._counted:
+                self._release(oldest)
             table.remove(oldest)
             self.expired_count += 1
+
+    def _count(self, key: bytes, reply: bytes | Reply) -> None:
+        self._counted[key] = size = size_of(reply)
+        self._counted_bytes += size
 
     def replace_reply(self, key: bytes, reply: Reply | None) -> None:
         """Replaces a reply with another form of itself."""
@@ -97,7 +102,7 @@ class KeyedReplies:
         self.replace_reply(key, None)
 
     def _release(self, key: bytes) -> None:
-        self._large_bytes -= self._large.pop(key, 0)
+        self._counted_bytes -= self._counted.pop(key, 0)
         reply = self._table.items[key].reply
         if type(reply) is Reply and reply.refs:
             self.released.append(key)
