@@ -40,6 +40,7 @@ from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, 
 from ftray.chaos.suite import Suite, plan
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader, clock_ms
+from ftray.chaos.workloads import JOB_NODE_LABELS
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
 from ftray.session import dir_lock, scratch, signals
@@ -177,8 +178,9 @@ class Engine:
         with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
             gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
             trace = TraceReader(path, self._history)
+            workload = self.suite.workload
             context = FaultContext(
-                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], self.suite.workload.traced
+                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], workload.traced, workload.submits
             )
             try:
                 gcs_probe.start()
@@ -220,6 +222,8 @@ class Engine:
                 cluster.add_node(num_cpus=0, num_gpus=0, resources={})
             for _ in range(spec.nodes):
                 cluster.add_node(labels={MARKET_LABEL: SPOT} if spec.spot else {})
+            if self.suite.workload.submits:
+                cluster.add_node(num_cpus=0, num_gpus=0, resources={}, labels=JOB_NODE_LABELS)
             stack.pop_all()
         return cluster
 

@@ -98,7 +98,7 @@ class FaultKind(StrEnum):
     DAMAGE_JOURNAL = "damage journal", "a follower dies and one byte of its journal is corrupted; it is replaced"
     ERASE_JOURNAL = "erase journal", "a follower dies and loses its disk; it is replaced"
     KILL_FORK_SERVER = "kill fork-server"
-    KILL_DRIVER_NODE = "kill driver-node"
+    KILL_DRIVER_NODE = "kill driver-node", "SIGKILL to the node of a submitted job's driver; a new node joins"
     SIGTERM = "terminate node", "", None, "sigterm"
     OVERLOAD = "overload node", "", None, "overload"
     SLOW_DISK = "slow-disk node", "", None, "slow_disk"

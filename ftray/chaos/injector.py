@@ -17,6 +17,7 @@ from ftray.chaos.board import Board
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
+from ftray.chaos.workloads import JOB_NODE_LABELS
 from ftray.cluster_utils import NodeProcess
 
 EXITED = "the victim had just exited"
@@ -112,8 +113,9 @@ def tasks_retried(context: FaultContext, pids: list[int], at_ms: float, unheard:
 
 
 def other_nodes(context: FaultContext) -> list[NodeProcess]:
-    """All nodes except the driver's."""
-    return [node for node in list(context.cluster.nodes) if node is not context.home and node.ready]
+    """All nodes except those of drivers."""
+    nodes = [node for node in list(context.cluster.nodes) if node is not context.home and node.ready]
+    return [node for node in nodes if getattr(node, "spec", {}).get("labels") != JOB_NODE_LABELS]
 
 
 def require_other_nodes(context: FaultContext) -> list[NodeProcess]:

@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ftray.chaos import injector, network, resource_faults
@@ -18,6 +19,7 @@ from ftray.chaos.injector import Injection, Nemesis, NoVictimError, Recovered, V
 from ftray.chaos.target import FaultContext, name_of
 from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import NodeProcess
+from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import ActorState
 from ftray.wire.node_queries import GetNode
 
@@ -68,6 +70,8 @@ def _kill(context: FaultContext, kind: FaultKind) -> Injection:
         return kill_worker(context, *_picked(context, kind.target == "actor"))
     if kill := {"process": _kill_process, "owner": _kill_owner, "driver": _kill_driver}.get(kind.target):
         return kill(context)
+    if kind.target == "driver-node":
+        return _kill_driver_node(context)
     if kind.target in ("group", "nodes"):
         return _take_nodes(context, kind)
     return kill_node(context, injector.victim_of(context, kind, busy=True))
@@ -182,6 +186,18 @@ def _kill_driver(context: FaultContext) -> Injection:
     return Injection(f"driver {driver.number} (process {pid})", [pid], at_ms, recovered=look if job else None)
 
 
+def _kill_driver_node(context: FaultContext) -> Injection:
+    """Kills the node of a submitted job's driver."""
+    for node, row in context.workers():
+        _, actor = context.gcs_probe.actors.get(row["actor_id"], (0.0, None))
+        if actor is not None and actor.class_name == SUPERVISOR and node is not context.home:
+            made = kill_node(context, Victim(node))
+            made.recovered = _actor_restarted(context, row["actor_id"], row["pid"], made.at_ms)
+            made.is_moot = partial(_is_dead, context, row["actor_id"])
+            return made
+    raise NoVictimError("no submitted job was running")
+
+
 def _freeze(context: FaultContext, kind: FaultKind) -> Injection:
     if kind.target in ("worker", "actor"):
         node, row = _picked(context, kind.target == "actor")
@@ -250,4 +266,6 @@ NEMESES: dict[str, Nemesis] = {
 
 def inject(context: FaultContext, kind: FaultKind) -> Injection:
     """Injects a fault into a victim that is chosen at random. Raises NoVictimError."""
+    if context.submits and not context.tasks_of(row["pid"] for _, row in context.workers() if not row["actor_id"]):
+        raise NoVictimError("no worker was running a task")
     return NEMESES[kind.action](context, kind)

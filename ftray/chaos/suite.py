@@ -102,6 +102,11 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the workload's tasks write to the trace."""
         return self.name in WORKLOADS and WORKLOADS[self.name].traced
 
+    @property
+    def submits(self) -> bool:
+        """Whether the workload submits jobs."""
+        return self.name in WORKLOADS and WORKLOADS[self.name].submits
+
     def described(self) -> str:
         """A description of the workload, for display."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
@@ -326,6 +331,8 @@ def _check_target(suite: Suite, at_target: Path, kind: str, target: str) -> None
         raise ImpossibleError(at_target, "only spot nodes are preempted in groups: set spot = true in [cluster]")
     if target == "driver" and suite.workload.drivers < 2:
         raise ImpossibleError(at_target, "the first driver is spared to verify the run: set drivers to 2 or more")
+    if (kind, target) == ("kill", "driver-node") and not suite.workload.submits:
+        raise ImpossibleError(at_target, "only a submitted job survives its driver's node: use the workload 'job'")
     if target == "owner" and suite.workload.name not in ("owners", "mixed"):
         raise ImpossibleError(at_target, "only the workloads 'owners' and 'mixed' trace owners: use an actor or worker")
     if offered is not None and not {"actor": offered.actors, "worker": offered.tasks}.get(target, True):

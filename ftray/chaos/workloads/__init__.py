@@ -32,12 +32,16 @@ class WorkloadInfo(NamedTuple):
     """The fault kinds under which the workload can verify its results; None means all."""
     stem: str = ""
     """The stem of the workload's file name, if it is not `name`."""
+    submits: bool = False
+    """Whether the workload submits jobs. The cluster then has one more node, without CPUs, for their drivers."""
 
     @property
     def module(self) -> str:
         return f"{__name__}.{self.stem or self.name}"
 
 
+JOB_NODE_LABELS = {"ftray.io/chaos-jobs": "true"}
+"""The labels of the node for the drivers of submitted jobs."""
 SCRIPT = "script"
 """The workload name of a user's script."""
 
@@ -69,6 +73,14 @@ _INFOS = (
         "iterative tasks, a durable actor, escaped references, copied objects and saved progress",
         actors=True,
         kinds=("kill", "preempt", "drain", "restart"),
+    ),
+    WorkloadInfo(
+        "job",
+        "a submitted job with checkpointed tasks, progress and a durable total",
+        actors=True,
+        traced=False,
+        kinds=("kill", "preempt", "drain", "restart"),
+        submits=True,
     ),
     WorkloadInfo(
         "fragile", "actors, tasks and objects that cannot be recovered; any loss fails it", actors=True, recovers=False

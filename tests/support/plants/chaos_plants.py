@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,18 @@ def journals_are_not_written(_: str) -> None:
         return write(files, fd, data, offset) if next(writes) < HONEST_WRITES else len(data)
 
     _patch(OsFiles, "pwrite", pwrite)
+
+
+def the_example_job_has_no_keys(_: str) -> None:
+    """The workload `job` submits its program without the idempotency keys."""
+    from ftray.chaos.workloads import count_hits, job
+
+    def make(context: Any) -> Any:
+        path = Path(context.file_of("without_keys.py"))
+        path.write_text(re.sub(r"\.options\(idempotency_key=.*\)", "", Path(count_hits.__file__).read_text()))
+        return job.SubmittedJob(context, str(path))
+
+    _patch(job, "make", make)
 
 
 def silence_is_death(_: str) -> None:
