@@ -272,6 +272,10 @@ class ActorMethod(Method[P, R]):
         )
         task.method = method.name
         task.idempotency_key = self._idempotency_key
+        if core.runtime.outbox is not None and not handle._ftray_facts.durable:
+            task.actor = handle._ftray_calls
+            if earlier := core.runtime.outbox.results_of_earlier_run(task, data):
+                return earlier
         core.actors.submit(handle._ftray_calls, task, data)
         if core.on_actor_call is not None and not method.facts.read_only:
             core.on_actor_call(core, handle._ftray_calls.actor_id, handle._ftray_facts, task)

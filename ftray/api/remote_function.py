@@ -231,6 +231,8 @@ class RemoteFunction(Runs[F]):
         )
         if count != 1:
             task.slices = self._slices
+        if core.runtime.outbox is not None and (earlier := core.runtime.outbox.results_of_earlier_run(task, data)):
+            return earlier
         if submit is None:
             core.submitter.submit(task, data)
         else:

@@ -3,7 +3,8 @@
 Role: logic.
 
 An account books a deposit once when it has sent it, and once when it receives it, under the deposit's id. Its
-*statement* lists these entries, so `ledger.py` can name the deposit that was lost, doubled or overtaken.
+*statement* lists these entries, so `ledger.py` can name the deposit that was lost, doubled or overtaken. A task that
+counts out an amount returns another time in each attempt. If sender and receiver disagree on it, the sender books 0.
 
 Nothing tells the driver when a deposit that nobody waits for has arrived. So an audit sends a call behind the deposits
 of each pair of accounts, and relies on the caller's order. Polling would need a time limit, which faults can exceed.
@@ -22,7 +23,7 @@ SOURCE = f"""\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def count_out(amount, sleep):
     time.sleep(sleep)
-    return amount
+    return amount, time.time()
 
 
 @ftray.remote(durable=True)
@@ -33,6 +34,8 @@ class Account:
         self.entries = []  # (deposit, amount), negative if this account has sent it
         self.receipts = {{}}  # deposit -> its position in the entries of the receiver
         self.kept = {{}}  # deposit -> the reference to its receipt
+        self.counts = {{}}  # deposit -> the reference to the result of `count_out` that this account has sent
+        self.counted = {{}}  # deposit -> that result, as this account has received it
         for payment in payments:
             self.send(**payment)
 
@@ -44,11 +47,16 @@ class Account:
         passed = ftray.put(amount) if via == "put" else count_out.remote(amount, sleep) if via == "task" else amount
         ref = route[0].deposit.remote(deposit, passed, route[1:], via, bytes(padding), sleep, receipt)
         self.book(deposit, -amount)
+        if via == "task":
+            self.counts[deposit] = passed
         return ref
 
     def deposit(self, deposit, amount, route, via, padding, sleep, receipt):
         report(deposit)
         time.sleep(sleep)
+        if via == "task":
+            self.counted[deposit] = amount
+            amount = amount[0]
         position = len(self.entries)
         self.book(deposit, amount)
         if route:
@@ -77,7 +85,13 @@ class Account:
 
     def flush(self, receiver=None):
         if receiver is not None:
-            ftray.get(receiver.flush.remote())
+            for deposit, counted in ftray.get(receiver.flush.remote()).items():
+                try:
+                    if deposit in self.counts and ftray.get(self.counts.pop(deposit)) != counted:
+                        self.book(deposit, 0)
+                except ftray.exceptions.ObjectLostError:
+                    pass
+        return self.counted
 
     @ftray.method(read_only=True)
     def statement(self):

@@ -91,7 +91,9 @@ class Ledger:
         for (number, amount), count in Counter(statement.entries).items():
             deposit = self._deposits.get(number)
             right = () if deposit is None else ((deposit.sender, -deposit.amount), (deposit.receiver, deposit.amount))
-            if (name, amount) not in right:
+            if not amount:
+                yield "changed", f"{deposit} carried a task's result, of which its sender now has another value"
+            elif (name, amount) not in right:
                 yield "wrong", f"{name} has booked {amount} for {deposit or f'the unknown deposit {number}'}"
             elif count > 1:
                 yield "doubled", f"{deposit} is doubled: {name} has booked it {count} times"

@@ -33,6 +33,7 @@ from ftray.durable.log.outgoing_calls import OutgoingCalls
 from ftray.durable.log.records import EarlyCall, Source, SourceKind
 from ftray.durable.log.similarity import Similarity, as_input, compare
 from ftray.exceptions import FtrayError
+from ftray.ids import task_id_of
 from ftray.serialization.codec import deserialize_args
 from ftray.tasks.records import TaskRecord
 from ftray.wire.durable_calls import with_key
@@ -90,6 +91,8 @@ class CallMatcher:
         """The uncommitted calls that have references in their arguments, by task id."""
         self.to_examine: set[bytes] = set()
         """The early calls that need `examine` once their first commit has finished."""
+        self.reproduced: set[bytes] = set()
+        """The tasks of earlier runs whose values this run has passed on again."""
         self._open: Counter[tuple[bytes, str]] = Counter()
         self._displaced: set[tuple[bytes | str, ...]] = set()
         """The callee and the values of earlier calls whose keys went to calls with other values."""
@@ -166,6 +169,7 @@ class CallMatcher:
             return False
         call.task.key = key
         pairs = list(zip(early.sources, call.sources))
+        self.reproduced.update(task_id_of(old.object_id) for old, new in pairs if old.value and old.value == new.value)
         if any(old.value and new.value and old.value != new.value for old, new in pairs):
             self._displaced.add((*call.callee, *(x.value for x in early.sources)))
         call.add_values({new.object_id: old.value for old, new in pairs})  # The callee has the earlier ones.

@@ -65,6 +65,8 @@ class _Returned(NamedTuple):
 class _Names(NamedTuple):
     origin: bytes
     family: bytes
+    unique: bytes = b""
+    """A name that also tells a submission from equal ones, by its method's call and its ordinal number."""
 
 
 class _Run:
@@ -115,6 +117,8 @@ class Origins:
     def on_submitted(self, task: TaskRecord, payload: bytes, actor_options: ActorOptions | None = None) -> None:
         """Notes a task, an actor call or the creation of an actor."""
         run = self._run
+        if task.task_id in run.names:  # It was named before its submission.
+            return
         puts: list[ObjectRef[Any]] = []
         run.queued_bytes += CALL_BYTES + len(payload)
         for object_id in task.pinned_ids:
@@ -130,7 +134,7 @@ class Origins:
         self.in_use = True
         if run.queued_bytes > QUEUED_BYTES_MAX:
             run.queued_bytes = 0
-            self._objects.callbacks.submit(self._hash_queued)
+            self._objects.callbacks.submit(self.hash_queued)
 
     def on_ended(self, task: TaskRecord) -> None:
         for result_id in return_ids(task.task_id, max(task.num_returns, 0)):
@@ -144,6 +148,11 @@ class Origins:
         self._run = _Run()
         self._former = {}
         self.in_use = False
+
+    def name_of(self, task_id: bytes) -> bytes:
+        """Returns the unique name of a submission, which is empty until `hash_queued` has run."""
+        names = self._run.names.get(task_id)
+        return b"" if names is None else names.unique
 
     def is_reserved(self, earlier: Source) -> bool:
         """Whether this run holds the counterpart of an earlier run's object, and so may yet pass it on."""
@@ -161,6 +170,18 @@ class Origins:
         if len(self._variants) > FUNCTIONS_KEPT:
             self._variants.popitem(last=False)
 
+    def name_before_submission(self, task: TaskRecord, payload: bytes) -> bytes:
+        with self._runtime.lock:
+            self.on_submitted(task, payload)
+        self.hash_queued()
+        return self.name_of(task.task_id)
+
+    def add_alias(self, task_id: bytes, earlier_id: bytes) -> None:
+        """Gives a task's names to the earlier one whose results stand for its own."""
+        with self._hashing:
+            if (names := self._run.names.get(task_id)) is not None:
+                _name(self._run, earlier_id, *names)
+
     def sources_of(self, object_ids: Iterable[bytes]) -> list[Source]:
         """The sources of these objects, and then of the references inside the puts among them."""
         return _walk(object_ids, self._source_of)
@@ -177,13 +198,14 @@ class Origins:
                 if digest:
                     return Source(object_id, SourceKind.BOX if inner_ids else SourceKind.PUT, digest), inner_ids
         else:
-            self._hash_queued()
+            self.hash_queued()
             if task_id_of(object_id) in self._run.names:
                 kind = SourceKind.HANDLE if task_id_of(object_id) in self._actors else SourceKind.RESULT
-                return Source(object_id, kind, *self._names_of(object_id)), []
+                names = self._names_of(object_id)
+                return Source(object_id, kind, names.origin, names.family), []
         return Source(object_id, SourceKind.UNKNOWN if is_new else SourceKind.FIXED), []
 
-    def _hash_queued(self) -> None:
+    def hash_queued(self) -> None:
         with self._hashing:
             run = self._run
             while True:
@@ -196,7 +218,7 @@ class Origins:
                     continue
                 outer = self._names_of(item.result_id)
                 for position, inner_id in enumerate(item.inner_ids):
-                    origin, family = (digest_of((name, position)) for name in outer)
+                    origin, family = (digest_of((name, position)) for name in (outer.origin, outer.family))
                     _name(run, task_id_of(inner_id), origin, family)
             if len(run.names) > run.known_max:
                 self._forget_freed(run)
@@ -216,13 +238,14 @@ class Origins:
         call = task.function.own_name, variant, own_environment, outline, *(position for position, _ in task.deps)
         origin = digest_of((*call, self._options_of(item), *(x.origin for x in inputs)))
         family = digest_of((*call, *sorted(x.family for x in inputs)))
+        run.ordinals[task.parent_id, origin] += 1
+        ordinal = run.ordinals[task.parent_id, origin]
+        unique = b"%b%b%d" % (origin, task.parent_id, ordinal)
         if task.method:
-            run.ordinals[task.parent_id, origin] += 1
-            ordinal = run.ordinals[task.parent_id, origin]
             origin = digest_of((origin, ordinal))
             if task.key:  # A durable actor repeats its replies, so timing does not change the number.
                 family = digest_of((family, ordinal))
-        _name(run, task.task_id, origin, family)
+        _name(run, task.task_id, origin, family, unique)
 
     def _options_of(self, item: _Submission) -> object:
         task = item.task
@@ -301,8 +324,8 @@ def _walk(object_ids: Iterable[bytes], visit: Callable[[bytes], tuple[T, list[by
     return found
 
 
-def _name(run: _Run, task_id: bytes, origin: bytes, family: bytes) -> None:
-    run.names[task_id] = _Names(origin, family)
+def _name(run: _Run, task_id: bytes, origin: bytes, family: bytes, unique: bytes = b"") -> None:
+    run.names[task_id] = _Names(origin, family, unique)
     run.task_ids[origin] = task_id
 
 

@@ -16,11 +16,14 @@ import msgspec
 
 from ftray import system
 from ftray.durable.actor.commits import Committer
+from ftray.durable.actor.earlier_results import EarlierResults
 from ftray.durable.actor.early_arguments import EarlyArguments
 from ftray.durable.actor.matching import CallMatcher
 from ftray.durable.actor.origins import Origins
 from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.used_results import UsedResults
+from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.call_states import SKIPPED
 from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Forecast, Outgoing, OutgoingCalls, Phase, Plan, Step
@@ -89,7 +92,7 @@ class Outbox:
         canceller: TaskCanceller,
         actor_id: bytes,
         class_name: str,
-        early: EarlyArguments,
+        kept: KeptReferences,
         wake: Callable[[], None],
     ) -> None:
         self._runtime = runtime
@@ -99,7 +102,7 @@ class Outbox:
         self._references = references
         self._objects = objects
         self._functions = functions
-        self._early = early
+        self._early = EarlyArguments(self._log, kept, commits)
         self._submitter = submitter
         self._actors = actors
         self._canceller = canceller
@@ -111,6 +114,9 @@ class Outbox:
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(self._log, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
         self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
+        self._used = UsedResults(runtime, objects, self._log, commits, kept, self._origins, self.logic.unfinished)
+        self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._used)
+        self.earlier_results.load()
         self.confirmed = False
         self.due = False
         """Whether there is something to stage, although no call has run."""
@@ -137,10 +143,17 @@ class Outbox:
             return
         task.key = task.task_id
         task.awaits_commit = True
+        if self._used.readable:  # The call may leave early, under the lock, and their records need names.
+            self._origins.hash_queued()
         if len(task.pinned_ids) > 1 or self.logic.earlier:
             self._matcher.match(task, payload)
 
+    def results_of_earlier_run(self, task: TaskRecord, payload: bytes) -> Any:
+        results = self.earlier_results.for_repeated(task, payload)
+        return results[0] if len(results) == 1 else results or None
+
     def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
+        self._used.on_submitted(task)
         if task.task_id in self.logic.calls:  # it is restored
             return
         call = self.outgoing(task, payload)
@@ -174,6 +187,7 @@ class Outbox:
         call.item.former_results = []
         if not call.key and task_id in self.logic.uncommitted:  # A durable callee repeats the references in its reply.
             self._origins.on_ended(call.item.task)
+        self._used.on_ended(task_id)
         if self.logic.end(task_id) is not None:
             self._acknowledge([(call.actor_id, call.key)])
             call.item.refs = []
@@ -202,6 +216,7 @@ class Outbox:
     def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
         with self._runtime.lock:
             self._origins.on_submitted(constructor, payload, options)
+            self._used.new_actors.add(constructor.task_id)
 
     def kill_uncommitted_children(self) -> None:
         """Kills the named actors that uncommitted methods have created, which frees the names for the next run. Not
@@ -265,6 +280,7 @@ class Outbox:
                 self._matcher.before_leaving(outgoing.task_id)
         step = self.logic.release_early(self._describe_early)
         self._record_begun()
+        self._used.before_leaving_early([call.task_id for call in step.release])
         arguments = {x.task_id: x.item.refs[:-1] for x in step.release if x.phase is Phase.EARLY}  # not the handle
         self._early.keep(arguments, partial(self._on_committed, step))
         self._commits.commit()
@@ -294,6 +310,7 @@ class Outbox:
         elif self._origins.in_use and not self._incoming.batch:
             with self._runtime.lock:
                 self._origins.clear()
+                self._used.on_staged()
 
     # --- staging, in the main thread ---------------------------------------------------------------------------------
 
@@ -328,6 +345,11 @@ class Outbox:
                 self._log.begun.remove(incoming.key)
         if self._origins.in_use and not self._log.begun.items:
             self._origins.clear()
+        if self._used.ended or self._used.new_actors:
+            self._used.on_staged()
+        if self.earlier_results.refs and not self._log.begun.items:
+            self.earlier_results.drop(self.logic.unfinished, self._matcher.reproduced, self._class_name)
+            self._matcher.reproduced.clear()
         if plan is None:
             return
         recorded = self._log.outgoing.items
@@ -347,10 +369,13 @@ class Outbox:
 
     def roll_back(self) -> None:
         """Discards the uncommitted calls, because the state that they belong to is discarded. Not under the lock."""
+        self.earlier_results.load(without=self.logic.unfinished)
         with self._runtime.lock:
+            self._used.roll_back()
             self._matcher.close()
             self._origins.clear()
             for call in self.logic.roll_back():
+                self._used.needs.pop(call.task_id, None)
                 self.cancel(call.task_id)
             self._runtime.flush()
         self.kill_uncommitted_children()
@@ -377,6 +402,8 @@ class Outbox:
             task = call.item.task
             if call.task_id in self._matcher.to_examine:
                 self._matcher.examine(call.task_id, partial(self._on_committed, Step([call])))
+            elif call.task_id in self._used.needs:
+                self._used.secure(task, partial(self._on_committed, Step([call])))
             elif task.actor is not None:
                 task.awaits_commit = False
                 callees[call.actor_id] = task.actor

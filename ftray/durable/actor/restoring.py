@@ -6,7 +6,8 @@ Most references are borrowed from their owners, as they were. Two kinds get a ne
 must never have two owners:
 
 - The result of an unfinished call, which is submitted again. The exception is a task whose result has left the actor:
-  the successor of the crashed process runs it again for its borrowers, so the actor only follows it.
+  the successor of the crashed process runs it again for its borrowers, so the actor only follows it. Nor is a task
+  submitted whose results the log has recorded (`used_results.py`).
 - A saved value whose owner does not answer, as after a power cycle.
 
 The log lists the former ids of both, so a state that still has one is read correctly after any number of crashes.
@@ -26,7 +27,7 @@ from ftray.durable.actor.references import LogReferences
 from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.outgoing_calls import Outgoing
 from ftray.durable.log.records import DurableLog, OutgoingCall, SavedValue
-from ftray.ids import PUT_INDEX, return_ids
+from ftray.ids import PUT_INDEX, return_ids, task_id_of
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import REGISTERED, REGISTERING
 from ftray.serialization.codec import Serialized, deserialize, deserialize_args, serialize
@@ -100,7 +101,9 @@ class Restorer:
             self._functions.publish(function_id, "a task of a durable actor", code)
         calls = []
         for task_id, record in records.items():
-            if task_id in results and all(map(self._has_owner, results[task_id])):
+            if (recorded := self._follow_recorded(tasks[task_id], record)) is not None:
+                calls.append(recorded)
+            elif task_id in results and all(map(self._has_owner, results[task_id])):
                 calls.append(self._follow(tasks[task_id], record, results[task_id]))
             else:
                 calls.append(self._submit(tasks[task_id], record))
@@ -214,8 +217,25 @@ class Restorer:
         self._rename_results(call, results)
         self._end_after(call, results)
         with self._runtime.lock:
+            self._outbox.on_submitted(task, call.item.payload)
             self._outbox.on_ended(call.task_id)  # in place of its submission
         return call
+
+    def _follow_recorded(self, task: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted] | None:
+        """Takes a task's results from their record, if another durable actor may have used them."""
+        if task.task_id not in self._log.results.items:
+            return None
+        runtime = self._runtime
+        context = runtime.context()
+        new_id = context.prefix + context.counter().to_bytes(4, "little")
+        results = self._outbox.earlier_results.for_restored(task.task_id, new_id)
+        if not results:
+            return None
+        if task_id_of(results[0].binary()) == new_id:
+            former = (*record.former, Ref(task.task_id, record.owner, record.endpoint))
+            record = msgspec.structs.replace(record, former=former, owner=runtime.worker_id, endpoint=runtime.endpoint)
+            task = msgspec.structs.replace(task, task_id=new_id)
+        return self._follow(task, record, results)
 
     def _submit(self, former: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
         """Submits a call again, withheld until the next commit."""

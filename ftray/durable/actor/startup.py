@@ -13,7 +13,6 @@ from ftray import system
 from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.children import ChildHandles
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
-from ftray.durable.actor.early_arguments import EarlyArguments
 from ftray.durable.actor.keyed_calls import SHARE_OF_STATE_BUDGET, KeyedCalls
 from ftray.durable.actor.large_results import LargeResults
 from ftray.durable.actor.mode import DurableMode
@@ -112,7 +111,7 @@ def start_durable(
         canceller,
         state.actor_id,
         name,
-        EarlyArguments(log, kept, commits),
+        kept,
         host.wake,
     )
     large = LargeResults(runtime, objects, raylet, callers)

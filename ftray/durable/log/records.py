@@ -170,6 +170,18 @@ class SavedValue(msgspec.Struct, array_like=True, gc=False):
     """The object's ids in earlier incarnations."""
 
 
+class UsedResult(msgspec.Struct, array_like=True, gc=False):
+    """The returns of a task, on which a call to a durable actor may depend. It has their values or their references,
+    or neither if they could not be kept."""
+
+    name: bytes
+    """The name by which a repeated method's task is recognised."""
+    function: str
+    is_passed: bool
+    values: tuple[bytes, ...]
+    refs: tuple[Ref, ...]
+
+
 class TableChanges(msgspec.Struct, array_like=True):
     """By table and key: the new item, or None if it is removed."""
 
@@ -179,6 +191,7 @@ class TableChanges(msgspec.Struct, array_like=True):
     begun: dict[bytes, BegunCall | None]
     values: dict[bytes, SavedValue | None]
     children: dict[bytes, bytes | None] = {}
+    results: dict[bytes, UsedResult | None] = {}
 
 
 Stored = tuple[CallerId, bytes | Reply]
@@ -258,7 +271,7 @@ class Table(Generic[V]):
         self._log.tables_changed = True
 
 
-def _encoded_size(item: OutgoingCall | EarlyCall) -> int:
+def _encoded_size(item: OutgoingCall | EarlyCall | UsedResult) -> int:
     return len(_encode(item))
 
 
@@ -290,6 +303,7 @@ class DurableLog:
         self.begun: Table[BegunCall] = Table(self, lambda call: len(call.push) + len(call.payload))
         """The incoming calls that were running or unsaved when a call left early. This table and `early` are by key."""
         self.values: Table[SavedValue] = Table(self, _size_of_value)
+        self.results: Table[UsedResult] = Table(self, _encoded_size)
         self.children: Table[bytes] = Table(self, len)
         """By id: the names of the actors that calls have created since the last staging."""
         self.keyed: Table[KeyedReply] = Table(self, _size_of_keyed)
@@ -339,6 +353,7 @@ class DurableLog:
             self.begun.apply(tables.begun)
             self.values.apply(tables.values)
             self.children.apply(tables.children)
+            self.results.apply(tables.results)
         self.keyed.apply(record.keyed or {})
         self.entries.apply(record.entries or {})
 
@@ -446,4 +461,5 @@ class DurableLog:
             self.begun.take(whole),
             self.values.take(whole),
             self.children.take(whole),
+            self.results.take(whole),
         )

@@ -365,7 +365,8 @@ class Escapes:
 
     def _is_irreplaceable(self, object_id: bytes) -> bool:
         is_cut = object_id in self._copies.kept and self._reconstruction.lineage.of(object_id) is None
-        return is_cut or object_id in self._irreplaceable
+        is_in_durable_log = bool(self.keepers_of(self._runtime.entries[object_id]))  # A rerun might change it.
+        return is_cut or is_in_durable_log or object_id in self._irreplaceable
 
     def keepers_of(self, entry: Entry) -> tuple[bytes, ...]:
         return tuple(sorted(x for x in entry.borrowers or () if x in self._keepers))

@@ -6,7 +6,7 @@ Role: leaf. `durable/actor/outbox.py` implements it. Methods run under the runti
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from ftray.wire.placement import Where
 
@@ -31,6 +31,10 @@ class CallRecorder(Protocol):
 
     def assign_key(self, task: TaskRecord, payload: bytes) -> None:
         """Gives a call to a durable actor its key, and holds it back. Not under the lock."""
+
+    def results_of_earlier_run(self, task: TaskRecord, payload: bytes) -> Any:
+        """Returns the reference or references that a repeated method gets without submitting this task, or None. Not
+        under the lock."""
 
     def on_submitted(self, task: TaskRecord, payload: bytes) -> None: ...
 

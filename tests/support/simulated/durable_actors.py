@@ -162,6 +162,7 @@ class Account:
 def log_of(instance):
     log = get_core().execution.state.actor._log
     tables = log.outgoing, log.functions, log.early, log.begun
+    assert log.outgoing.items or not log.results.items
     return [len(table.items) for table in tables], sum(bool(log.callers[to].channel) for to, _ in log.replies.values())
 
 
