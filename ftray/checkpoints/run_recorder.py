@@ -34,6 +34,7 @@ CLOSE_TIMEOUT_S = 3.0
 _DEFINITION = re.compile(r"\bdef\s+(\w+)")
 
 _sessions = itertools.count()
+"""Each session of a process counts as a program of its own, since it may call other functions."""
 
 
 def is_running(run: Run) -> bool:
@@ -51,10 +52,10 @@ def _read(path: str) -> bytes:
     return b""
 
 
-def _hash_sources(script: str, modules: list[object]) -> bytes:
+def _hash_sources(script: str) -> bytes:
     folder = os.path.join(os.path.dirname(script), "")
     paths = set()
-    for module in modules:
+    for module in list(sys.modules.values()):
         with suppress(AttributeError):
             path = object.__getattribute__(module, "__file__")  # `getattr` would load a lazy module.
             if isinstance(path, str) and path.startswith(folder) and path.endswith(".py") and "-packages/" not in path:
@@ -65,25 +66,25 @@ def _hash_sources(script: str, modules: list[object]) -> bytes:
     return digest.digest()
 
 
-def _describe_run(session: int, folder: str, modules: list[object], started_s: float) -> Run:
+def _describe_run() -> Run:
+    folder = os.readlink("/proc/self/cwd")  # Unlike `getcwd`, this works in a deleted folder.
     script = str(getattr(sys.modules.get("__main__"), "__file__", None) or "")
     command = [script, *sys.argv[1:], f"{folder}/"] if script else [*sys.orig_argv[1:], f"{folder}/"]
     if "FTRAY_JOB" in os.environ:  # Each submission has a working directory of its own.
         command = [word.replace(f"{folder}/", "") for word in command]
     return Run(
-        program=xxh3_128_digest(ascii((command, session)).encode()),
+        program=xxh3_128_digest(ascii((command, next(_sessions))).encode()),
         script=shown(os.path.basename(script)) or "python",
-        sources=_hash_sources(script, modules) if os.path.isabs(script) else b"",
+        sources=_hash_sources(script) if os.path.isabs(script) else b"",
         definitions=sorted(set(_DEFINITION.findall(_read(script).decode(errors="replace")))),
-        started_s=started_s,
+        started_s=time.time(),
     )
 
 
 class RunRecorder:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
-        folder = os.readlink("/proc/self/cwd")  # Unlike `getcwd`, this works in a deleted folder.
-        self._describe = partial(_describe_run, next(_sessions), folder, list(sys.modules.values()), time.time())
+        self._run = _describe_run()  # Later the files may be edited, or count as inputs of a task in local mode.
         self._tags: set[tuple[str, bytes]] = set()
         self._changed = threading.Event()
         self._ended = threading.Event()
@@ -108,7 +109,7 @@ class RunRecorder:
 
     def _record(self) -> None:
         storage = self._directory.bounded
-        run = self._describe()
+        run = self._run
         name = formats.run_name(os.urandom(16))
         pid = os.getpid()
         while not self._ended.is_set():

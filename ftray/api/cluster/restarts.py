@@ -17,8 +17,8 @@ import msgspec
 from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.gcs.state.commands import JobKvPut, KillActor, RemoveGroup
-from ftray.gcs.state.namespaces import JOB_RESTARTS
-from ftray.gcs.state.tables import ActorRecord, GroupRecord
+from ftray.gcs.state.namespaces import JOB_RESTARTS, REPEATED_CALLS
+from ftray.gcs.state.tables import ActorRecord, Code, GroupRecord
 from ftray.worker.core import Core
 
 log = logging.getLogger("ftray.worker")
@@ -104,9 +104,15 @@ def free_group_name(core: Core, namespace: str, name: str) -> None:
 
 
 def warn_if_from_earlier_start(core: Core, actor: ActorRecord) -> None:
-    """Warns once that an actor, which is not durable and so takes no idempotency keys, may get calls twice."""
-    if actor.actor_id not in _process.warned_actors and _is_from_earlier_start(core, actor):
-        _process.warned_actors.add(actor.actor_id)
+    """Warns once in a job that an actor, which is not durable and so takes no idempotency keys, may get calls twice."""
+    if not core.runtime.config.warn_of_repeated_calls or actor.actor_id in _process.warned_actors:
+        return
+    if not _is_from_earlier_start(core, actor):
+        return
+    _process.warned_actors.add(actor.actor_id)
+    job_id = core.runtime.job_id
+    claim = JobKvPut(job_id, REPEATED_CALLS, job_id + actor.actor_id, b"", overwrite=False)
+    if ask_gcs(core, f"looking for actor {actor.name!r}", core.gcs.command, claim).code is not Code.EXISTS:
         log.warning(
             "the restarted job has found the actor %r of its earlier start, so calls that the job repeats take effect "
             "twice. If that is wrong, give the actor durable=True and its calls an idempotency_key, or create it "

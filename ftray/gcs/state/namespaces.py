@@ -211,7 +211,7 @@ SOLE_PARENTS = _declare(
 )
 REPEATED_CALLS = _declare(
     "ftray.repeated-calls.1",
-    key="job id, and the name of a durable actor's method",
+    key="job id, and the name of a durable actor's method or an actor's id",
     value="empty: the job has been warned of a repeated call",
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,

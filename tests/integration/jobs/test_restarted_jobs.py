@@ -8,7 +8,7 @@ import signal
 
 import pytest
 from support.processes import freeze, wait_for_text
-from support.submitted_jobs import client_of, finished
+from support.submitted_jobs import client_of, eventually, finished
 
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobStatus
@@ -29,6 +29,7 @@ class Counter:
 @ftray.remote
 def create_in_task():
     ftray.save_progress(1)
+    ftray.get_actor("kept")
     return Counter.options(name="of a task", lifetime="detached").remote()
 
 with ftray.init():
@@ -60,6 +61,7 @@ def test_a_restarted_job_keeps_its_namespace_although_its_earlier_driver_lingers
         job_id = client.submit_job(entrypoint=command, max_restarts=1, runtime_env={"working_dir": str(tmp_path)})
         driver, guard, supervisor = map(int, wait_for_text(tmp_path / "mark").split())
         try:
+            eventually(lambda: "counts" in client.get_job_logs(job_id))
             freeze(guard)
             os.kill(supervisor, signal.SIGKILL)
             job, logs = finished(client, job_id)

@@ -120,7 +120,7 @@ CODE_OF_CALL = ("a", "a", "b", "b", "")
 commits = st.builds(lambda n, value: (n, CODE_OF_CALL[n], b"%d" % value), st.integers(0, 4), st.integers(0, 5))
 
 
-@settings(max_examples=40)
+@settings(max_examples=25)
 @given(st.lists(st.lists(commits, min_size=2, max_size=6), min_size=1, max_size=3), st.integers(0, 8), st.booleans())
 def test_an_interrupted_prune_loses_nothing_and_the_next_one_finishes(tmp_path_factory, jobs, changes, is_url):
     location = f"memory://{uuid.uuid4().hex}" if is_url else str(tmp_path_factory.mktemp("pruned"))

@@ -94,6 +94,11 @@ def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
         assert len(packages) > 10 and all("--hash=sha256:" in each for each in packages)
 
 
+@pytest.mark.parametrize("path", sorted(LOCK.parent.glob("*/package-lock.json")), ids=lambda path: path.parent.name)
+def test_the_locks_of_npm_name_no_registry(path: Path) -> None:
+    assert '"resolved"' not in path.read_text()
+
+
 OF_WHO_USES_THEM = {
     "dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest", "_pytest",
     "grpc", "polars", "pyarrow", "torch",
