@@ -29,6 +29,7 @@ _POSITIVE = frozenset(
 _SWITCHES = (
     "admit_by_memory",
     "collect_garbage",
+    "compare_attempts",
     "fence_leases",
     "follow_edited_modules",
     "hint_at_kept_results",
@@ -210,6 +211,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: the error of a task or call whose result nobody reads is not printed."""
     reorder_tasks: int = 1
     """0: ready tasks start by priority and then in order, whatever results they would free."""
+    compare_attempts: int = 1
+    """0: the values of a task's attempts are neither hashed nor compared, and may be combined although they differ."""
     throttle_producers: int = 1
     """0: tasks start although unread results fill the object store."""
     admit_by_memory: int = 1

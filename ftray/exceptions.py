@@ -650,6 +650,18 @@ class ObjectReconstructionFailedLineageEvictedError(ObjectReconstructionFailedEr
     """The object is lost and its lineage was evicted. Raise `lineage_bytes_max`, or drop references sooner."""
 
 
+class AttemptsDifferError(ObjectReconstructionFailedError):
+    """Parts of two different attempts would be combined. Make the task deterministic, for example with a seed as an
+    argument; keep its results with `copies=2`; or set `accept_differences=True` if its values are independent samples.
+
+    `function_name` names the task's function or method.
+    """
+
+    def __init__(self, object_id: str = "", reason: str = "", *, function_name: str = "") -> None:
+        self.function_name = function_name
+        super().__init__(object_id, reason)
+
+
 class ObjectStoreFullError(FtrayError):
     """The object store is full, and spill files cannot be written. Name a writable folder in
     `FTRAY_SPILL_DIRECTORY`, or drop references."""

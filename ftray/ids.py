@@ -5,6 +5,9 @@ attempt, because the owner has already handed them out. Ids of puts, child tasks
 12-byte hash of the task id and attempt number, then a counter. A reference from a failed attempt therefore never shares
 an id with an object of the next one.
 
+Stores do not know objects, but their *values*. Each attempt of a task stores its results under ids of its own
+(`value_id_of`), so a reader can never get the value of another attempt than the one that its location names.
+
 Rejected: classes for ids (a wrapper costs 60 bytes and 150 ns each, a million times); uuid4 for tasks (not
 reproducible); a hash per task (1 us where a concatenation is 0.1 us).
 """
@@ -22,6 +25,7 @@ WORKER_ID_BYTES = 16
 PREFIX_BYTES = 12
 TASK_ID_BYTES = 16
 OBJECT_ID_BYTES = 20
+ATTEMPT_BYTES = 8
 
 BinaryTaskId = NewType("BinaryTaskId", bytes)
 """The id of a task, an actor call or an actor, for code in which it could be confused with an object id."""
@@ -226,6 +230,40 @@ def task_id_of(object_id: bytes) -> BinaryTaskId:
     return BinaryTaskId(object_id[:TASK_ID_BYTES])
 
 
+def value_id_of(object_id: bytes, attempt: int) -> bytes:
+    """The id under which stores have the value that one attempt has made. For attempt 0 it is the object's own id."""
+    return object_id + attempt.to_bytes(ATTEMPT_BYTES, "little") if attempt else object_id
+
+
+def object_id_of(value_id: bytes) -> bytes:
+    return value_id[:OBJECT_ID_BYTES]
+
+
+def attempt_of(value_id: bytes) -> int:
+    return int.from_bytes(value_id[OBJECT_ID_BYTES:], "little")
+
+
+class LaterValues(dict[bytes, list[bytes]]):
+    """An index for a table whose keys are value ids: each object's values that are not those of attempt 0."""
+
+    def add(self, value_id: bytes) -> None:
+        if len(value_id) > OBJECT_ID_BYTES:
+            value_ids = self.setdefault(object_id_of(value_id), [])
+            if value_id not in value_ids:
+                value_ids.append(value_id)
+
+    def discard(self, value_id: bytes) -> None:
+        value_ids = self.get(object_id_of(value_id), [])
+        if value_id in value_ids:
+            value_ids.remove(value_id)
+            if not value_ids:
+                del self[object_id_of(value_id)]
+
+    def all_of(self, object_id: bytes) -> tuple[bytes, ...]:
+        """The ids of all values that the table may have of an object."""
+        return (object_id, *self.get(object_id, ()))
+
+
 _indices = list(RETURN_INDEX)
 """Grows to the largest number of returns seen in this process."""
 
@@ -294,4 +332,4 @@ def short(identifier: bytes) -> str:
 def short_object(identifier: bytes | str) -> str:
     """An object or task id for messages. The part that distinguishes it from its siblings is shown in full."""
     text = identifier if isinstance(identifier, str) else identifier.hex()
-    return f"{text[:6]}..{text[2 * PREFIX_BYTES :]}"
+    return f"{text[:6]}..{text[2 * PREFIX_BYTES : 2 * OBJECT_ID_BYTES]}"

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ftray.scheduling.copy_placement import Domains
 from ftray.store.intake import Intake
-from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
+from ftray.store.replication import PAUSE_MS, Replication, Report, Search, Take
 from ftray.wire.domains import Domain
 
 OBJECT = b"object"
@@ -32,7 +32,7 @@ class World:
         self.logic = Replication(NODES[0], self.domains, dict, lambda x: x in self.alive and x not in self.silent)
         for node in sorted(self.alive):
             self.join(node)
-        self.logic.declare(OWNER, OBJECT, 1, 10, count, [NODES[0]], WAIT_MS, 0)
+        self.logic.declare(OWNER, OBJECT, 1, 10, count, [NODES[0]], WAIT_MS)
         self.plan()
 
     def join(self, node: bytes) -> None:
@@ -149,13 +149,12 @@ def test_the_intake_limits_space_and_rate() -> None:
     assert 20 <= taken <= 23
 
 
-def test_a_new_value_clears_the_old_one_first_and_ignores_its_answers() -> None:
+def test_a_new_value_ignores_the_answers_about_the_old_one() -> None:
     world = World(2)
     (old,) = world.takes
-    world.logic.declare(OWNER, OBJECT, 2, 10, 2, [NODES[2]], WAIT_MS, 1)
+    world.logic.declare(OWNER, OBJECT, 2, 10, 2, [NODES[2]], WAIT_MS, is_new=True)
     world.logic.on_answer(old.node_id, OBJECT, old.value, "")
-    *cleared, take = world.logic.plan(0.0)
-    assert {(type(each), each.node_id) for each in cleared} == {(Clear, NODES[0]), (Clear, old.node_id)}
+    (take,) = world.logic.plan(0.0)
     assert isinstance(take, Take) and take.source == NODES[2]
 
 

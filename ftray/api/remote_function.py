@@ -343,6 +343,8 @@ def remote(*args: Any, **options: Any) -> Any:
       is set, the loss of a node counts against the setting `task_node_retries` instead.
     - `retry_exceptions` (bool or list of types; default: `False`): the exceptions of the task that also cause a retry.
     - `timeout_s` (number; default: none): an attempt that runs for longer is killed, and retried within `max_retries`.
+    - `accept_differences` (bool; default: `False`): whether values of different attempts may be combined although they
+      differ, as independent samples may. Otherwise ftray repairs such a difference, or reports it.
     - `speculative` (bool; default: `False`): whether a straggler gets a second attempt on another node.
     - `copies` (int; default: 1): the number of nodes that keep the task's results.
     - `checkpoint` (bool; default: `False`): whether the results are stored in the `checkpoint_dir` of `init`, so that a

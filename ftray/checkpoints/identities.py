@@ -116,6 +116,7 @@ class Identities:
 
     def _hash_here(self, object_id: bytes) -> Identity:
         """Hashes the object in this process. Call it without the lock."""
+        self._objects.mark_seen((object_id,), self._objects.uses.rollbacks)  # A key will depend on the value.
         try:
             return self._hash_value(self._objects.load_ready(object_id, None))
         except Exception as error:

@@ -48,8 +48,7 @@ class Spares:
         """Stores a spare if there is space, and names it in the stub. Not under the lock."""
         spare = return_id(task.task_id, task.num_returns + index)
         with suppress(FtrayError):
-            owner = link.peer
-            self._objects.write(spare, value, owner.worker_id, False, task.attempt, owner.node_id, not task.attempt)
+            self._objects.write_result(spare, value, link.peer, task.attempt)
             stub.spare = spare
             stub.spare_node = self._runtime.node_id
 
@@ -67,7 +66,8 @@ class Spares:
             if stub is None or not stub.spare_node or stub.spare in self._runtime.entries:
                 continue
             self._runtime.table.add_owned(stub.spare)
-            self._objects.take_value(stub.spare, Value(kinds.IN_STORE, stub.large.size, stub.spare_node), b"")
+            value = Value(kinds.IN_STORE, stub.large.size, stub.spare_node, attempt=task.attempt)
+            self._objects.take_value(stub.spare, value, b"")
             if task.last_attempt:  # Other attempts may have stored it on other nodes.
                 self._objects.reconstruction.moved.add(stub.spare)
             self.hold(return_id(task.task_id, index), stub.spare)

@@ -66,7 +66,8 @@ def get_object_locations(
     _ask_owners(core, [ref.binary() for ref in refs], deadline_s)
     found = get_local_object_locations(refs)
     with core.runtime.lock:
-        ids = {ref: _stored_id(core, ref.binary()) for ref, each in found.items() if each["node_ids"]}
+        value_id = core.runtime.states.value_id
+        ids = {ref: value_id(_stored_id(core, ref.binary())) for ref, each in found.items() if each["node_ids"]}
     if stored := {object_id: found[ref] for ref, object_id in ids.items()}:
         _ask_nodes(stored, deadline_s)
     for ref, object_id in ids.items():  # slices of one container
@@ -96,9 +97,9 @@ def _known(core: Core, object_id: bytes) -> ObjectLocation:
     if location is None:
         size = len(entry.value) if entry is not None and entry.state is INLINE else None
         return {"node_ids": [], "object_size": size, "did_spill": False}
-    kept = core.objects.copies.kept.get(object_id)
+    kept = core.objects.copies.of(object_id)
     node_ids = [location.node_id, *(kept.nodes if kept is not None else ())]
-    if object_id in core.objects.pins:
+    if location.value_id(object_id) in core.objects.pins:
         node_ids.append(core.runtime.node_id)
     return {"node_ids": [x.hex() for x in dict.fromkeys(node_ids)], "object_size": location.size, "did_spill": None}
 

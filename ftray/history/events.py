@@ -90,6 +90,7 @@ _SEVERITIES = {
     **{kind: {LOST: WARNING, FAILED: ERROR}.get(each.effect, INFO) for kind, each in COUNTED.items()},
     "job_failed": ERROR,
     "events_dropped": WARNING,
+    "attempts_differed": WARNING,
 }
 
 

@@ -9,6 +9,7 @@ from typing import Protocol, TypeAlias
 
 from msgspec import Struct
 
+from ftray.lineage.comparison import Outcome
 from ftray.ownership.references import Entry
 from ftray.tasks.records import TaskRecord
 
@@ -33,7 +34,7 @@ class SearchLater(Struct, frozen=True):
 class SearchCopies(Struct, frozen=True):
     """Ask all nodes for copies, and pass the answer to `Reconstruction.on_searched`."""
 
-    object_ids: tuple[bytes, ...]
+    value_ids: tuple[bytes, ...]
     origins: tuple[bytes, ...]
     """The nodes that had the primary copies."""
     why: str
@@ -45,19 +46,38 @@ class CopyToOwner(Struct, frozen=True):
     object_ids: tuple[bytes, ...]
 
 
-class FreeCopies(Struct, frozen=True):
-    """Delete an object from the store of a node, or of all nodes if `node_id` is None."""
+class FreeValue(Struct, frozen=True):
+    """Delete one value from the store of a node, with the copies that were made of it."""
+
+    value_id: bytes
+    node_id: bytes
+
+
+class FreeEverywhere(Struct, frozen=True):
+    """Delete all values of an object from all nodes."""
 
     object_id: bytes
-    node_id: bytes | None
 
 
-class Review(Struct, frozen=True):
-    """Tell a node whether the objects for which its dead worker has stored values are located there."""
+class Differed(Struct, frozen=True):
+    """Report that two attempts of a task have made different values."""
 
-    object_ids: tuple[bytes, ...]
-    node_id: bytes
-    confirmed: bool
+    task: TaskRecord
+    outcome: Outcome
+
+
+class Restart(Struct, frozen=True):
+    """An argument of an unfinished task has changed: whatever its attempts have done so far must not count."""
+
+    task: TaskRecord
+    ends_worker: bool
+    """The task's worker has borrowed the earlier value, and might give it to a later attempt."""
+
+
+class Resume(Struct, frozen=True):
+    """Start the next attempt of a rerun whose reply was discarded while a node was suspect."""
+
+    task: TaskRecord
 
 
 class Resubmit(Struct, frozen=True):
@@ -85,8 +105,11 @@ Effect: TypeAlias = (
     | SearchLater
     | SearchCopies
     | CopyToOwner
-    | FreeCopies
-    | Review
+    | FreeValue
+    | FreeEverywhere
+    | Differed
+    | Restart
+    | Resume
     | Resubmit
     | RestartGenerator
     | Abandon
@@ -110,3 +133,9 @@ class TaskResubmitter(Protocol):
 
     def abandon(self, task: TaskRecord) -> None:
         """Stops a task without resolving its results."""
+
+    def restart(self, task: TaskRecord, ends_worker: bool) -> None:
+        """Carries out `Restart`."""
+
+    def resume(self, task: TaskRecord) -> None:
+        """Carries out `Resume`."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from ftray.exceptions import (
     ActorDiedError,
+    AttemptsDifferError,
     FtrayError,
     ObjectLostError,
     ObjectReconstructionFailedError,
@@ -73,14 +74,22 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)
 
 
+def difference_error(object_id: bytes, task: TaskRecord) -> FtrayError:
+    """The error for a result of a task whose attempts differ, after another part of the first attempt was used."""
+    name = task.function.name
+    verb = "yielded other items" if task.num_returns < 0 else "returned other values"
+    text = f"{name} {verb} when it ran again, and some of the earlier ones were already used"
+    return AttemptsDifferError(object_id.hex(), text, function_name=name)
+
+
 def replay_error(task: TaskRecord, before: int, now: int) -> FtrayError:
     """The error for a generator that had yielded `before` items, and `now` when it ran again."""
     count = "more" if now > before else f"only {now}"
     text = (
         f"{task.function.name} had yielded {before} items, but yielded {count} when it ran again, so the old and the "
-        "new items do not belong together. Make the generator deterministic"
+        "new items do not belong together"
     )
-    return ObjectReconstructionFailedError(item_id(task.task_id, task.num_returns, 0).hex(), text)
+    return AttemptsDifferError(item_id(task.task_id, task.num_returns, 0).hex(), text, function_name=task.function.name)
 
 
 def replay_raised(task: TaskRecord, before: int, now: int, raised: str) -> FtrayError:

@@ -6,8 +6,8 @@ becomes the primary. Without a copy the task is resubmitted, after the tasks of 
 
 Rules
 - No lineage is recorded until the cluster has another node: the owner's own node fails only with the owner.
-- A resubmitted task is a new attempt, and spends a node retry. Its results keep their ids, and those that are not lost
-  keep their values.
+- A resubmitted task is a new attempt, and spends a node retry. Its results keep their ids, but its values have ids of
+  their own. `rerun_results.py` decides which of them count. Any value that no location names is freed.
 - An object fails only when every live node has denied having it. While its own node is silent, it keeps its location,
   and readers retry. While another node is, it stays pending and is searched for again.
 - An object on a suspect node is reconstructed *provisionally*: if the node comes back first, or the task fails, the
@@ -18,9 +18,6 @@ Rules
   several others: in a shuffle, the whole previous stage would run again for it.
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
   object that it has not delivered fails or is recovered again. So no object stays pending for ever.
-- The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
-  has divided its data differently, and a mix of old and new items would be wrong without any error. A generator that
-  was closed or had failed has no such number: its items count at once, and it is closed after the last lost one.
 - A running generator that has passed a lost item is restarted.
 - A container is made again when a rerun needs a slice that was trimmed from it. If that fails, only that rerun fails,
   and the container keeps the slices that it has.
@@ -33,17 +30,21 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.ids import TASK_ID_BYTES, short
+from ftray.ids import TASK_ID_BYTES, attempt_of, object_id_of, short
 from ftray.lineage import effects as e
+from ftray.lineage.comparison import Digests, pack_digests
 from ftray.lineage.effects import Effect, SearchCopies, TaskResubmitter
-from ftray.lineage.errors import no_lineage_error, replay_error, replay_raised, retry_error
+from ftray.lineage.errors import no_lineage_error, retry_error
 from ftray.lineage.references import LineageReferences, Rerun
-from ftray.lineage.table import ALL_RETURNS, Lineage, Yielded
-from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
+from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
+from ftray.lineage.uses import Uses
+from ftray.ownership.objects import IN_STORE, INLINE, Location, ObjectTable, Resolution, location_of
 from ftray.ownership.references import ReferenceTable
 from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import RACING
 from ftray.tasks.streams import item_id, item_index
 from ftray.wire.store_messages import SLICE_TRIMMED
+from ftray.wire.values import UNCOMPARED
 
 PRECAUTION_MS = 60_000.0
 
@@ -67,7 +68,8 @@ class Reconstruction:
         self.lineage = Lineage(0)
         self.suspects: frozenset[bytes] = frozenset()
         self.moved: set[bytes] = set()
-        """Objects that may have copies on any node, because their primary copy was lost or has moved."""
+        """Objects that may have values on any node: their primary copy was lost or has moved, or their task has run
+        more than once."""
         self.stranded: dict[bytes, Missing] = {}
         """Objects on dead or suspect nodes that nothing has needed yet."""
         self.awaited: dict[bytes, dict[bytes, None]] = {}
@@ -75,11 +77,14 @@ class Reconstruction:
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
-        """Each unfinished task's results that moved before they were reported, with the old and the new node."""
+        """Each unfinished task's values that moved before they were reported, with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
         self._stays_trimmed: set[bytes] = set()
         """The trimmed containers that could not be made again."""
         self.references = self._references = LineageReferences(self.lineage, table, self._on_revived)
+        self.uses = Uses(self._entries, self.lineage)
+        self.on_pending: Callable[[bytes, bool], None] = lambda object_id, is_withdrawn: None
+        """Called with an object that had a value, and is pending again."""
         self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
@@ -127,15 +132,19 @@ class Reconstruction:
         """The finished tasks that are running again, or waiting to."""
         return [run.task for run in self._references.runs.values()]
 
-    def _run_of(self, task: TaskRecord) -> Rerun | None:
+    def run_of(self, task: TaskRecord) -> Rerun | None:
         """The rerun that this record belongs to; None for a first run, and for an abandoned rerun."""
         run = self._references.runs.get(task.task_id)
         return run if run is not None and run.task is (task.original or task) else None
 
-    def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
-        """Whether this node's copy may be the primary. If so, it is freed with the object."""
-        location = self._states.location(object_id)
-        return object_id in self.moved or (location is not None and location.node_id == node_id)
+    def last_location(self, object_id: bytes) -> Location | None:
+        """The location of an object that is stored or lost."""
+        return self._missing[object_id].location if self.is_lost(object_id) else self._states.location(object_id)
+
+    def may_be_restored(self, object_id: bytes) -> bool:
+        """Whether a pending object's earlier value may still be where it was."""
+        missing = self._missing.get(object_id)
+        return missing is not None and (missing.why == SLICE_TRIMMED or missing.location.node_id in self.suspects)
 
     # --- tasks -------------------------------------------------------------------------------------------------------
 
@@ -147,82 +156,37 @@ class Reconstruction:
 
     def on_submitting(self, task: TaskRecord) -> bool:
         """The shell is about to carry out `Resubmit`. False if the rerun has been abandoned meanwhile."""
-        run = self._run_of(task)
+        run = self.run_of(task)
         if run is not None:
             run.submitted = True
         return run is not None
 
-    def on_reproduced(self, task: TaskRecord, index: int) -> None:
-        """A later attempt is about to deliver a result. If the old copy is unreachable, the object becomes pending to
-        take the new value. Otherwise both copies are freed with the object."""
-        if (run := self._run_of(task)) is not None:
-            run.passed = index + 1
-        self._prepare_for_value(item_id(task.task_id, task.num_returns, index))
-
-    def _prepare_for_value(self, object_id: bytes) -> bool:
-        """Returns whether the object takes a new value."""
-        location = self._states.location(object_id)
-        if location is not None:
-            self.moved.add(object_id)
-            if object_id in self.stranded or location.node_id in self.suspects:
-                self._mark_lost(object_id, "its node is dead or unreachable")
-        return self._states.is_pending(object_id)
-
-    def wants_item(self, task: TaskRecord, index: int) -> bool:
-        """Whether `on_replayed` would keep this item."""
-        run = self._run_of(task)
-        object_id = item_id(task.task_id, task.num_returns, index)
-        if run is None or run.error is not None or index >= run.yielded.items:
-            return False
-        return self._states.is_pending(object_id) or self._states.location(object_id) is not None
-
-    def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
-        """The rerun of a streaming or dynamic generator has yielded an item. False if the generator is to be closed."""
-        run = self._run_of(task)
-        if run is None:
-            return False
-        run.passed = index + 1
-        object_id = item_id(task.task_id, task.num_returns, index)
-        if self.wants_item(task, index):
-            self.moved.add(object_id)
-            if run.yielded.complete:
-                run.staged[object_id] = value
-            elif self._prepare_for_value(object_id):
-                self._resolve(object_id, value)
-        if not run.yielded.complete:
-            run.closed = run.closed or not self._needs_items_after(run, index)
-        elif index >= run.yielded.items:
-            run.error = replay_error(task, run.yielded.items, index + 1)
-        return run.error is None and not run.closed
-
-    def _needs_items_after(self, run: Rerun, index: int) -> bool:
-        """Whether a replay must go on after this item. Stranded items count too, so one lost node costs one replay."""
-        if index >= run.last_needed:
-            found = self.lineage.tasks.get(run.task.task_id)
-            returns = run.task.num_returns
-            stranded = [x for x in found.held if x in self.stranded] if found is not None else []
-            needed = (*stranded, *filter(self._states.is_pending, self.awaited.get(run.task.task_id, ())))
-            run.last_needed = max((item_index(x, returns) for x in needed), default=0)
-        return index < run.last_needed
-
     def on_ended(
-        self, task: TaskRecord, now_ms: float, yielded: Yielded = ALL_RETURNS, error: object = None, raised: str = ""
+        self,
+        task: TaskRecord,
+        now_ms: float,
+        yielded: Yielded = ALL_RETURNS,
+        error: object = None,
+        digests: Digests | None = None,
     ) -> None:
-        """A task has returned, or has failed with `error`, and is about to release its arguments. A rerun
-        leaves its pending results to this method. `raised` describes the error if a replay's own code raised it."""
+        """A task has returned, or has failed with `error`, and is about to release its arguments. A rerun leaves its
+        pending results to this method. Without `digests`, those of the stored results are kept."""
         if not task.rerun:
-            self._end_first_run(task, now_ms, yielded)
-        elif (run := self._run_of(task)) is not None:
-            if raised and run.passed and run.yielded.complete:  # It is not the error of the items before it.
-                error = replay_raised(task, run.yielded.items, run.passed, raised)
-            self._end_rerun(run, yielded.items, error)
+            self._end_first_run(task, now_ms, yielded, digests)
+        elif (run := self.run_of(task)) is not None:
+            self._end_rerun(run, error)
         self._apply_early_moves(task.task_id)
 
-    def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded) -> None:
+    def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded, digests: Digests | None) -> None:
         repeatable = not task.cancelled and (task.actor is None or task.actor.durable is None)
         results = self._results(task, yielded.items) if self.enabled and repeatable else []
-        if results and self._references.remember(task, results, yielded) > 1 and now_ms < self._precaution_until_ms:
-            self.effects.append(e.CopyToOwner(tuple(results)))
+        if digests is None:
+            digests = {item_index(x, task.num_returns): at.digest for x in results if (at := self.last_location(x))}
+        packed = pack_digests(digests)
+        if results and self._references.remember(task, results, yielded, packed) > 1:
+            if now_ms < self._precaution_until_ms:
+                self.effects.append(e.CopyToOwner(tuple(results)))
+        self.uses.on_ended(task, packed)
         for object_id in self._take_awaited(task.task_id):
             self._recover(object_id)
 
@@ -232,51 +196,43 @@ class Reconstruction:
         ids = (item_id(task.task_id, task.num_returns, index) for index in range(count))
         return [x for x in ids if self._states.location(x) is not None or self.is_lost(x)]
 
-    def _end_rerun(self, run: Rerun, items: int, error: object) -> None:
+    def _end_rerun(self, run: Rerun, error: object) -> None:
         task = run.task
-        if task.num_returns < 0:
-            error = self._end_replay(run, items, error)
+        packed = pack_digests(run.digests)
+        self.uses.on_ended(task, packed)
         if error is None:
             results = self._results(task, run.yielded.items)
-            self._references.remember(task, results, run.yielded)
+            self._references.remember(task, results, run.yielded, packed)
             self.effects.append(e.CopyToOwner(tuple(results)))
         elif not task.cancelled and not run.passed:
             for loss in self._references.losses.values():
                 loss.failed[task.task_id] = error
+        self._free_leftovers(run)
         self._references.end(run)
         for object_id in self._take_awaited(task.task_id):
             if error is None or item_index(object_id, task.num_returns) < run.passed:
                 self._recover(object_id)  # it was needed only after the task had passed it
             else:
-                self._on_not_reproduced(object_id, error)
+                self.on_not_reproduced(object_id, error)
         if run.provisional is not None:
             holds, task.pinned_ids = task.pinned_ids, ()
             self._table.remove_submitted(holds)
             self._abandon_unneeded(object_id[:TASK_ID_BYTES] for object_id in holds)
 
-    def _end_replay(self, run: Rerun, items: int, error: object) -> object:
-        """Accepts the staged items, or else returns the error for them."""
-        before, complete = run.yielded
-        if run.closed and not run.task.cancelled:
-            return None  # it has made all that was needed, whatever it did afterwards
-        if error is None and (items < before or (complete and items > before)):
-            error = replay_error(run.task, before, items)
-        error = run.error or error
-        if error is not None and complete:
-            self._discard_staged(run)
-            run.passed = 0
-        for object_id, value in run.staged.items():
-            if self._prepare_for_value(object_id):
-                self._resolve(object_id, value)
-        return error
+    def _free_leftovers(self, run: Rerun) -> None:
+        for object_id in run.freed:
+            if object_id in self._entries:
+                self.moved.add(object_id)
+            else:
+                self.effects.append(e.FreeEverywhere(object_id))
 
-    def _discard_staged(self, run: Rerun) -> None:
-        """Frees the items of a replay that does not count, so that no search finds them."""
+    def discard_staged(self, run: Rerun) -> None:
+        """Frees the items of a replay that does not count."""
         staged, run.staged = run.staged, {}
+        run.new_digests = {}
         for object_id, value in staged.items():
-            old = self._states.location(object_id)
-            if isinstance(value, Location) and (old is None or object_id in self.stranded):
-                self.effects.append(e.FreeCopies(object_id, value.node_id))
+            if isinstance(value, Location):
+                self.on_unused(object_id, value)
 
     def _await(self, object_id: bytes) -> None:
         self.awaited.setdefault(object_id[:TASK_ID_BYTES], {})[object_id] = None
@@ -298,7 +254,8 @@ class Reconstruction:
                 self._undo(run)
 
     def _undo(self, run: Rerun) -> None:
-        self._discard_staged(run)
+        self.discard_staged(run)
+        self._free_leftovers(run)
         self._references.undo(run)
         self._apply_early_moves(run.task.task_id)
         if run.submitted:
@@ -306,11 +263,63 @@ class Reconstruction:
 
     # --- objects -----------------------------------------------------------------------------------------------------
 
-    def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
-        """An object that was stored on this node, or is in `moved`, has no references left."""
-        self.effects.append(e.FreeCopies(object_id, None if object_id in self.moved else node_id))
-        if self._references.runs and (run := self._references.runs.get(object_id[:TASK_ID_BYTES])) is not None:
-            run.staged.pop(object_id, None)
+    def prepare_for_value(self, object_id: bytes, value: Resolution) -> bool:
+        """A later attempt has made a value that fits. Returns whether the object is pending, and must now be given that
+        value. One whose copy is unreachable becomes pending for it."""
+        location = self._states.location(object_id)
+        if location is not None and (object_id in self.stranded or location.node_id in self.suspects):
+            self._mark_lost(object_id, "its node is dead or unreachable")
+        if self.is_lost(object_id):
+            old = self._missing[object_id].location
+            if not isinstance(value, Location) or value.attempt != old.attempt:
+                self.effects.append(e.FreeValue(old.value_id(object_id), old.node_id))
+        return self._states.is_pending(object_id)
+
+    def on_unused(self, object_id: bytes, value: Location) -> None:
+        """Frees a value that its object has not taken. With the previous release it may have the id of the one that
+        counts, and then it is freed with the object."""
+        current = self.last_location(object_id)
+        if current is not None and current.attempt == value.attempt:
+            self.moved.add(object_id)
+        else:
+            self.effects.append(e.FreeValue(value.value_id(object_id), value.node_id))
+
+    def withdraw(self, object_id: bytes) -> None:
+        """Frees an object's value, if it has one. The object then waits for its task, which must be running."""
+        entry = self._entries.get(object_id)
+        location = self.last_location(object_id)
+        if entry is None or (location is None and entry.state is not INLINE):
+            return
+        if location is not None:
+            self.effects.append(e.FreeValue(location.value_id(object_id), location.node_id))
+        if entry.state is IN_STORE:
+            self._states.mark_lost(object_id, entry)
+        elif entry.state is INLINE:
+            self._states.withdraw(object_id, entry)
+        run = self._references.runs.get(object_id[:TASK_ID_BYTES])
+        if run is None or object_id not in run.staged:  # Else it also holds the references in its next value.
+            self._table.set_contains(object_id, ())
+        self._references.trimmed.discard(object_id)
+        self._on_revived(object_id)
+        self.on_pending(object_id, True)
+
+    def on_item_taken_back(self, object_id: bytes) -> None:
+        """An unread item of a stream is about to be released. Its next value may be stored already, and must stay."""
+        self.withdraw(object_id)
+        self.moved.discard(object_id)
+        self.awaited.get(object_id[:TASK_ID_BYTES], {}).pop(object_id, None)
+
+    def on_freed(self, object_id: bytes, location: Location | None) -> None:
+        """An object that was stored, or is in `moved`, has no references left."""
+        run = self._references.runs.get(object_id[:TASK_ID_BYTES]) if self._references.runs else None
+        if run is None and (location is None or object_id in self.moved):
+            self.effects.append(e.FreeEverywhere(object_id))
+        elif location is not None:
+            self.effects.append(e.FreeValue(location.value_id(object_id), location.node_id))
+        if run is not None:
+            run.freed.append(object_id)
+            if run.new_digests.get(item_index(object_id, run.task.num_returns)) == UNCOMPARED:
+                run.staged.pop(object_id, None)  # The references in its staged value were released with it.
         if object_id in self._entries:
             return  # it has been revived since
         self._references.trimmed.discard(object_id)
@@ -331,43 +340,44 @@ class Reconstruction:
         self._missing.pop(object_id, None)
         self.moved.add(object_id)
         self._await(object_id)
+        self.uses.on_revived(object_id)
+        if (found := self.lineage.of(object_id)) is not None:
+            found.held.add(object_id)
 
-    def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
-        """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports an object."""
-        known = []
-        for object_id in object_ids:
-            location = self._states.location(object_id)
-            is_reported = location is not None and location.node_id in (from_node, to_node)  # A rerun replaces others.
-            if not is_reported and (task := self._tasks.find(object_id[:TASK_ID_BYTES])) is not None:
-                self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
-                self.moved.add(object_id)
+    def on_objects_moved(self, value_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
+        """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports a value."""
+        for value_id in value_ids:
+            task = self._tasks.find(value_id[:TASK_ID_BYTES])
+            if task is not None and self._may_be_reported(task, value_id, (from_node, to_node)):
+                self.early_moves.setdefault(task.task_id, []).append((value_id, from_node, to_node))
             else:
-                known.append((object_id, from_node, to_node))
-        self._apply_moves(known)
+                self._reconcile(value_id, from_node, to_node)
+
+    def _may_be_reported(self, task: TaskRecord, value_id: bytes, nodes: tuple[bytes, bytes]) -> bool:
+        """Whether a reply of this unfinished task may yet report the value on one of the nodes. Any attempt on a worker
+        of the previous release reports that of attempt 0."""
+        object_id = object_id_of(value_id)
+        location = self._states.location(object_id)
+        if location is not None and location.value_id(object_id) == value_id and location.node_id in nodes:
+            return False
+        return task.state is RACING or attempt_of(value_id) in (0, task.attempt)
 
     def _apply_early_moves(self, task_id: bytes) -> None:
-        if task_id in self.early_moves:
-            self._apply_moves(self.early_moves.pop(task_id))
+        for move in self.early_moves.pop(task_id, ()):
+            self._reconcile(*move)
 
-    def _apply_moves(self, moves: list[tuple[bytes, bytes, bytes]]) -> None:
-        reviews: dict[tuple[bytes, bool], list[bytes]] = {}
-        for object_id, from_node, to_node in moves:
-            entry = self._entries.get(object_id)
-            if entry is None or entry.owner is not None:  # freed meanwhile
-                self.moved.discard(object_id)
-                self.effects.append(e.FreeCopies(object_id, to_node))
-                continue
-            location = location_of(entry)
-            node_id = self.lost_from(object_id) if location is None else location.node_id
-            if from_node or location is None or node_id != to_node:
-                self.moved.add(object_id)
-            if location is not None and node_id == from_node:
-                self._states.relocate(object_id, entry, to_node)
-            elif node_id and not from_node:
-                reviews.setdefault((to_node, node_id == to_node), []).append(object_id)
-                if node_id == to_node and node_id not in self.suspects:
-                    self.stranded.pop(object_id, None)
-        self.effects.extend(e.Review(tuple(object_ids), *verdict) for verdict, object_ids in reviews.items())
+    def _reconcile(self, value_id: bytes, from_node: bytes, to_node: bytes) -> None:
+        """A node has a primary copy. It is freed unless it is the value of an object that exists."""
+        object_id = object_id_of(value_id)
+        location = self.last_location(object_id)
+        if location is None or location.value_id(object_id) != value_id or self._entries[object_id].owner is not None:
+            self.effects.append(e.FreeValue(value_id, to_node))
+        elif location.node_id != to_node or from_node:
+            self.moved.add(object_id)
+            if location.node_id == from_node and not self.is_lost(object_id):
+                self._states.relocate(object_id, self._entries[object_id], to_node)
+        elif to_node not in self.suspects:
+            self.stranded.pop(object_id, None)
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         """A reader cannot fetch an object from this node. Ignored if the object has another location by now."""
@@ -389,7 +399,7 @@ class Reconstruction:
         if is_needed and container_id not in self._stays_trimmed:
             self._mark_lost(container_id, SLICE_TRIMMED)
             if (error := self._reconstruct(container_id, node_id, SLICE_TRIMMED)) is not None:
-                self._on_not_reproduced(container_id, error)
+                self.on_not_reproduced(container_id, error)
 
     def on_read(self, object_ids: Iterable[bytes]) -> bool:
         """The owner has read these objects. Those of a dead node came from a local copy, which could be evicted: a
@@ -429,8 +439,9 @@ class Reconstruction:
         self._missing[object_id] = Missing(self._states.mark_lost(object_id, self._entries[object_id]), why)
         self.moved.add(object_id)
         self.stranded.pop(object_id, None)
+        self.on_pending(object_id, False)
 
-    def _resolve(self, object_id: bytes, value: Resolution) -> None:
+    def resolve(self, object_id: bytes, value: Resolution) -> None:
         entry = self._entries[object_id]
         self._states.resolve(object_id, entry, value, wake=False)
         self.effects.append(e.Wake(object_id, entry))
@@ -438,25 +449,33 @@ class Reconstruction:
     def _restore(self, object_id: bytes) -> None:
         """Gives a missing object its old location back."""
         if self._states.is_pending(object_id):
-            self._resolve(object_id, self._missing[object_id].location)
+            self.resolve(object_id, self._missing[object_id].location)
 
     def _fail(self, object_id: bytes, error: object) -> None:
         if object_id in self.moved:
-            self.effects.append(e.FreeCopies(object_id, None))
+            self.effects.append(e.FreeEverywhere(object_id))
         entry = self._entries[object_id]
         self._states.fail(object_id, entry, error, wake=False)
         self.effects.append(e.Wake(object_id, entry))
 
-    def _on_not_reproduced(self, object_id: bytes, error: object) -> None:
+    def on_not_reproduced(self, object_id: bytes, error: object) -> None:
         """A rerun has not made the object. It fails unless its node may come back, or it is only trimmed."""
-        missing = self._missing.get(object_id)
-        if missing is not None and missing.why == SLICE_TRIMMED:
-            self._stays_trimmed.add(object_id)
-            self._restore(object_id)
-        elif missing is not None and missing.location.node_id in self.suspects:
-            self._restore(object_id)
-        else:
+        if not self.may_be_restored(object_id):
             self._fail(object_id, error)
+            return
+        if self._missing[object_id].why == SLICE_TRIMMED:
+            self._stays_trimmed.add(object_id)
+        self._restore(object_id)
+
+    def on_refused(self, object_id: bytes, error: object) -> None:
+        """A rerun has made another value for a pending object. A search that has not ended may still find the first."""
+        task_id = object_id[:TASK_ID_BYTES]
+        if self.is_lost(object_id) and object_id not in self.awaited.get(task_id, ()):
+            self._restore(object_id)
+            return
+        if (node_id := self.lost_from(object_id)) in self.suspects and node_id in self._references.losses:
+            self._references.losses[node_id].failed[task_id] = error
+        self.on_not_reproduced(object_id, error)
 
     # --- nodes -------------------------------------------------------------------------------------------------------
 
@@ -468,6 +487,7 @@ class Reconstruction:
                 run.provisional = None
         count = self._strand(node_id, why)
         self._prune_losses()
+        self._resume_reruns(node_id)
         if count:
             self._precaution_until_ms = now_ms + PRECAUTION_MS
         return count
@@ -516,6 +536,13 @@ class Reconstruction:
                 elif task_id not in self._references.runs:
                     self._recover(object_id)  # the generator's backup, which was to yield it, may have lost its race
         self._abandon_unneeded(self._references.runs)
+        self._resume_reruns(node_id)
+
+    def _resume_reruns(self, node_id: bytes) -> None:
+        for run in self._references.runs.values():
+            if run.waits_for == node_id:
+                run.waits_for = b""
+                self.effects.append(e.Resume(run.task))
 
     # --- searching for copies ----------------------------------------------------------------------------------------
 
@@ -525,24 +552,25 @@ class Reconstruction:
         self._to_search = {}
         if wanted:
             origins = tuple(dict.fromkeys(missing.location.node_id for missing in wanted.values()))
-            self.effects.append(SearchCopies(tuple(wanted), origins, next(iter(wanted.values())).why))
+            value_ids = tuple(missing.location.value_id(x) for x, missing in wanted.items())
+            self.effects.append(SearchCopies(value_ids, origins, next(iter(wanted.values())).why))
 
     def on_searched(
         self, search: SearchCopies, nodes: Mapping[int, bytes], sizes: Mapping[int, int], unanswered: Collection[bytes]
     ) -> None:
         """`nodes` and `sizes` describe copies by position in the search; `unanswered` nodes live, but did not reply."""
         undecided = []
-        for position, object_id in enumerate(search.object_ids):
-            missing = self._missing.get(object_id)
-            if missing is None or not self._states.is_pending(object_id):
+        for position, value_id in enumerate(search.value_ids):
+            object_id = object_id_of(value_id)
+            old = self.last_location(object_id)
+            if old is None or old.value_id(object_id) != value_id or not self.is_lost(object_id):
                 continue
-            old = missing.location
-            copy = Location(nodes[position], sizes.get(position, old.size)) if position in nodes else None
-            if copy is None or not self._accept_copy(object_id, old, copy):
-                if not self._do_without_copy(object_id, missing, unanswered, rejected=copy is not None):
+            if position not in nodes:
+                if not self._do_without_copy(object_id, self._missing[object_id], unanswered):
                     undecided.append(object_id)
                 continue
-            self._resolve(object_id, copy)
+            copy = old._replace(node_id=nodes[position], size=sizes.get(position, old.size))
+            self.resolve(object_id, copy)
             if copy.node_id == old.node_id:  # the reader cannot reach that node, but may reach the owner's
                 self.effects.append(e.CopyToOwner((object_id,)))
         if undecided:
@@ -552,38 +580,17 @@ class Reconstruction:
         for object_id in filter(self.is_lost, object_ids):
             self._recover(object_id)
 
-    def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
-        """A copy may be from another attempt that has counted. That is as good as a rerun's result, except for an item
-        of a generator that has divided its data differently."""
-        run = self._references.runs.get(object_id[:TASK_ID_BYTES])
-        if run is not None and run.is_staging and copy != old:
-            return False  # it may be an item of the replay, which does not count yet
-        if copy.size != old.size:
-            found = self.lineage.of(object_id)
-            task = found.task if found is not None else self._tasks.find(object_id[:TASK_ID_BYTES])
-            if task is not None and task.num_returns < 0:
-                if run is None:  # else it may be the replay's item, which is about to be reported
-                    self.effects.append(e.FreeCopies(object_id, copy.node_id))
-                return False
-        return True
-
-    def _do_without_copy(
-        self, object_id: bytes, missing: Missing, unanswered: Collection[bytes], rejected: bool
-    ) -> bool:
-        """Handles a lost object for which a search has found no copy. Returns False if only a later search can decide.
-        A search reports one copy of an object, so a `rejected` one may hide the right one from it."""
+    def _do_without_copy(self, object_id: bytes, missing: Missing, unanswered: Collection[bytes]) -> bool:
+        """Handles a lost object of which a search has found no copy. False if only a later search can decide."""
         node_id = missing.location.node_id
         why = missing.why
         if node_id in unanswered:
             if not self._reconstruct_provisionally(object_id, node_id, why):
                 self._restore(object_id)
         elif (error := self._reconstruct(object_id, node_id, why)) is not None:
-            if rejected:
-                self._restore(object_id)
-            elif unanswered:
+            if unanswered:
                 return False
-            else:
-                self._fail(object_id, error)
+            self._fail(object_id, error)
         return True
 
     # --- running tasks again -----------------------------------------------------------------------------------------
@@ -599,11 +606,15 @@ class Reconstruction:
                 error = failed.get(found.task_id, retry_error(object_id, found.task, node_id, why))
                 if error is not None:
                     return error
-            for found in plan:
-                self.effects.append(e.Resubmit(self._references.begin(found, node_id if provisional else None)))
-            self._references.retain_results([found.task_id for found in plan])
+            self.rerun(plan, node_id if provisional else None)
         self._await(object_id)
         return None
+
+    def rerun(self, plan: Sequence[LineageEntry], provisional: bytes | None = None) -> None:
+        """Resubmits tasks. Those that make their freed arguments must be among them, or be running."""
+        for found in plan:
+            self.effects.append(e.Resubmit(self._references.begin(found, provisional)))
+        self._references.retain_results([found.task_id for found in plan])
 
     def _reconstruct_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
         """Starts to reconstruct an object whose node may be alive. False if its readers have to wait for that node."""

@@ -27,9 +27,10 @@ from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES
+from ftray.lineage.comparison import Digests, pack_digests, unpack_digests
 from ftray.lineage.errors import may_rerun
 from ftray.lineage.kept_arguments import KeptArguments, value_bytes
-from ftray.lineage.table import Lineage, LineageEntry, Yielded
+from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
 from ftray.ownership.objects import IN_STORE, Resolution
 from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import Entry, ReferenceTable
@@ -49,6 +50,14 @@ class Rerun(Struct, eq=False):
     """The items that the task's first run yielded."""
     provisional: bytes | None
     """The suspect node for whose objects the rerun was started, until that node is dead."""
+    digests: Digests
+    """The digests of the values that the program has, or has had."""
+    new_digests: Digests = {}
+    """The digests of the latest attempt's values."""
+    waits_for: bytes = b""
+    """The suspect node whose fate decides whether the rerun's differing values are needed."""
+    freed: list[bytes] = []
+    """The results that were freed meanwhile. Their new values stay until the end, since a rollback may need them."""
     submitted: bool = False
     last_needed: int = 0
     closed: bool = False
@@ -62,8 +71,18 @@ class Rerun(Struct, eq=False):
 
     @property
     def is_staging(self) -> bool:
-        """Whether the rerun's results become visible only when it ends."""
-        return self.task.num_returns < 0 and self.yielded.complete
+        """Whether yielded values that may differ become visible only when the rerun ends."""
+        return self.yielded.complete and not self.task.options.accept_differences
+
+    @property
+    def result_count(self) -> int:
+        """The number of the task's returns, or of the items that its first run yielded."""
+        return self.yielded.items if self.task.num_returns < 0 else self.task.num_returns
+
+    def forget_earlier_values(self) -> None:
+        """The task's values are withdrawn. So the rerun is needed, and has nothing to be compared with."""
+        self.digests = {}
+        self.provisional = None
 
 
 class Loss(Struct, eq=False):
@@ -83,7 +102,8 @@ class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
     __slots__ = (
-        "_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs", "trimmed",
+        "_held_for_runs", "_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs",
+        "trimmed",
     )  # fmt: skip
 
     def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
@@ -93,6 +113,7 @@ class LineageReferences:
         self.arguments = KeptArguments(table)
         self._to_copy: list[bytes] = []
         self.runs: dict[bytes, Rerun] = {}
+        self._held_for_runs: list[bytes] = []
         self.losses: dict[bytes, Loss] = {}
         self.trimmed: set[bytes] = set()
         """The containers that may lack slices, and so cannot stand in for their tasks."""
@@ -102,7 +123,7 @@ class LineageReferences:
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
-    def remember(self, task: TaskRecord, results: Sequence[bytes], yielded: Yielded) -> int:
+    def remember(self, task: TaskRecord, results: Sequence[bytes], yielded: Yielded, digests: bytes = b"") -> int:
         """Records a task that has ended and still holds its arguments. Returns how many of these can be rebuilt."""
         needs: dict[bytes, None] = {}
         kept: list[bytes] = []
@@ -117,10 +138,10 @@ class LineageReferences:
         if not repeatable:
             record.frame = record.args = b""
         former = self._lineage.tasks.get(task.task_id)
-        size = TASK_BYTES + len(record.frame) + len(record.args)
+        size = TASK_BYTES + len(record.frame) + len(record.args) + len(digests)
         if repeatable and (export := task.function.export) is not None:
             size += export.take_size()
-        gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded)
+        gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded, digests)
         if kept and (found := self._lineage.tasks.get(task.task_id)) is not None:
             found.keeps = record.pinned_ids
             self.arguments.add(task.task_id, kept)
@@ -232,9 +253,22 @@ class LineageReferences:
         task: TaskRecord = replace(found.task, pinned_ids=(*found.task.pinned_ids, *found.needs), rerun=True)
         task.spend_node_retry()
         found.runs = True
-        self.runs[task.task_id] = Rerun(task, found.yielded, provisional)
+        self.runs[task.task_id] = Rerun(task, found.yielded, provisional, unpack_digests(found.digests))
         self._hold(task.pinned_ids)
         return task
+
+    def readmit(self, tasks: Sequence[tuple[TaskRecord, bytes]]) -> None:
+        """Puts tasks into the lineage that are about to run again, each with its packed digests. They hold all of
+        their arguments."""
+        self._lineage.restore(LineageEntry(x.task_id, x, TASK_BYTES, (), ALL_RETURNS, digests=d) for x, d in tasks)
+        for task, _ in tasks:
+            self._hold(task.pinned_ids)
+
+    def hold_while_rerunning(self, object_ids: Sequence[bytes]) -> None:
+        """Holds objects until no task is running again."""
+        if self.runs:
+            self._table.add_submitted(object_ids)
+            self._held_for_runs += object_ids
 
     def end(self, run: Rerun) -> None:
         """The lineage takes over the retry budgets and attempt numbers."""
@@ -242,7 +276,11 @@ class LineageReferences:
         del self.runs[task.task_id]
         if (found := self._lineage.tasks.get(task.task_id)) is not None:
             found.task = task.for_lineage(found.task.pinned_ids)
+            found.digests = pack_digests(run.digests)
             self.forget(self._lineage.ran(task.task_id))
+        if not self.runs:
+            held, self._held_for_runs = self._held_for_runs, []
+            self._table.remove_submitted(held)
 
     def undo(self, run: Rerun) -> None:
         """Ends a rerun that is not needed, and releases its arguments. It is free if it has not been sent."""
@@ -263,7 +301,6 @@ class LineageReferences:
         for object_id in object_ids:
             if object_id not in self._table.entries:
                 self._table.entries[object_id] = Entry(None, "")
-                self._lineage.tasks[object_id[:TASK_ID_BYTES]].held.add(object_id)
                 self._on_revived(object_id)
         self._table.add_submitted(object_ids)
 

@@ -50,6 +50,8 @@ class LineageEntry(Struct, eq=False):
     yielded: Yielded
     held: set[bytes] = set()
     """The task's results that have references, and are or were stored."""
+    digests: bytes = b""
+    """The packed digests of the task's results (`comparison.py`)."""
     needed_by: set[bytes] = set()
     """The tasks in the lineage that need a result of this one."""
     runs: bool = False
@@ -105,14 +107,14 @@ class Lineage:
         results: Iterable[bytes],
         needs: Iterable[bytes],
         yielded: Yielded = ALL_RETURNS,
+        digests: bytes = b"",
     ) -> list[LineageEntry]:
         """Records a finished task or rerun, and its stored, referenced results. `needs` must be results of tasks in the
         lineage. Returns the tasks removed as a result.
         """
         wanted = tuple(needs)
         former = self.tasks.pop(task_id, None)
-        made = self.tasks[task_id] = LineageEntry(task_id, task, size, wanted, yielded)
-        made.held.update(results)
+        made = self.tasks[task_id] = LineageEntry(task_id, task, size, wanted, yielded, set(results), digests)
         self._bytes += size
         for object_id in wanted:
             self.tasks[object_id[:TASK_ID_BYTES]].needed_by.add(task_id)
@@ -130,9 +132,10 @@ class Lineage:
         return gone
 
     def restore(self, tasks: Iterable[LineageEntry]) -> None:
-        """Fills an empty lineage with that of a former process."""
-        self.tasks.update((found.task_id, found) for found in tasks)
-        for found in self.tasks.values():
+        """Adds tasks that a former process had, or that have left the lineage. Evicts nothing."""
+        added = {found.task_id: found for found in tasks}
+        self.tasks.update(added)
+        for found in added.values():
             self._bytes += found.size
             for object_id in found.needs:
                 self.tasks[object_id[:TASK_ID_BYTES]].needed_by.add(found.task_id)

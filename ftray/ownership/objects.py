@@ -17,15 +17,18 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from ftray.ids import value_id_of
+
 if TYPE_CHECKING:
     from ftray.ownership.reference_types import Entry
+    from ftray.wire.values import Value
 
 
 class ObjectState(enum.Enum):
     """What `Entry.value` holds. An exiting owner sends these numbers to its successor, so they must not change."""
 
     PENDING = 0
-    """The value is None: it has not arrived, or is lost and being recovered."""
+    """The value has not arrived, or is lost and being recovered."""
     INLINE = 1
     """The serialized value."""
     IN_STORE = 2
@@ -44,6 +47,7 @@ TRANSITIONS: Final = {
     "resolve": (PENDING, (INLINE, IN_STORE)),
     "fail": (PENDING, (FAILED,)),
     "mark_lost": (IN_STORE, (PENDING,)),
+    "withdraw": (INLINE, (PENDING,)),
     "relocate": (IN_STORE, (IN_STORE,)),
     "revive": (FAILED, (INLINE,)),
     "substitute": (INLINE, (INLINE,)),
@@ -52,10 +56,19 @@ _RESOLVABLE: Final = TRANSITIONS["resolve"][0]
 
 
 class Location(NamedTuple):
-    """The node that has an object's primary copy, and the object's size in bytes."""
+    """A stored value of an object: the node that has its primary copy, its size in bytes, and which value it is."""
 
     node_id: bytes
     size: int
+    attempt: int = 0
+    digest: int = 0
+
+    @classmethod
+    def of(cls, value: Value) -> Location:
+        return cls(value.node_id, value.size, value.attempt, value.digest)
+
+    def value_id(self, object_id: bytes) -> bytes:
+        return value_id_of(object_id, self.attempt) if self.attempt else object_id
 
 
 Resolution: TypeAlias = bytes | bytearray | memoryview | Location
@@ -69,6 +82,11 @@ class IllegalTransitionError(AssertionError):
             f"cannot {operation} object {object_id.hex()}: it is {state.name}, not {TRANSITIONS[operation][0].name}. "
             "This is a bug in ftray; please report it"
         )
+
+
+def resolution_of(value: Value, data: bytes | bytearray | memoryview) -> Resolution:
+    """What an object holds that takes this value of a message."""
+    return Location.of(value) if value.node_id else data
 
 
 def location_of(entry: Entry | None) -> Location | None:
@@ -95,6 +113,11 @@ class ObjectTable:
 
     def location(self, object_id: bytes) -> Location | None:
         return location_of(self.entries.get(object_id))
+
+    def value_id(self, object_id: bytes) -> bytes:
+        """The id of an object's value in the stores; empty unless the object is stored."""
+        location = location_of(self.entries.get(object_id))
+        return b"" if location is None else location.value_id(object_id)
 
     def resolve(self, object_id: bytes, entry: Entry, value: Resolution, wake: bool = True) -> None:
         """Gives a pending object its serialized value or its location."""
@@ -132,10 +155,15 @@ class ObjectTable:
         entry.value = None
         return location
 
+    def withdraw(self, object_id: bytes, entry: Entry) -> None:
+        """Makes a small result pending again, because its task runs again with other arguments."""
+        _check("withdraw", object_id, entry)
+        entry.state = PENDING  # The value stays, for a thread without the lock that has just read the state.
+
     def relocate(self, object_id: bytes, entry: Entry, node_id: bytes, size: int = 0) -> None:
         """Records the node that has the primary copy of a stored object, and the new size of a trimmed container."""
         _check("relocate", object_id, entry)
-        entry.value = Location(node_id, size or entry.value.size)
+        entry.value = entry.value._replace(node_id=node_id, size=size or entry.value.size)
 
     def substitute(self, object_id: bytes, entry: Entry, value: bytes) -> None:
         """Replaces an inline value that only says where the real one is."""

@@ -473,6 +473,10 @@ class ReferenceTable:
         """Processes that borrow this one's objects or have not acknowledged its replies."""
         return {*self.borrowed_by, *self._handoffs_to}
 
+    def covered_by(self, token: Token) -> dict[bytes, Entry]:
+        """The borrowed objects that came with the arguments of a running task."""
+        return self._tasks.get(token) or {}
+
     def running_tasks(self) -> list[Token]:
         return list(self._tasks)
 

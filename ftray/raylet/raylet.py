@@ -68,6 +68,7 @@ from ftray.raylet.leasing.preloading import Preloading
 from ftray.raylet.leasing.worker_faults import WorkerFaults
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
+from ftray.raylet.objects.mover import Mover, Purpose
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
@@ -191,8 +192,9 @@ class Raylet:
         self.actors = actors
         self.groups = groups
         self.demand = demand
-        self.replicas = Replicas(reactor, info, clients, peers, store, pulls, copies, demand.view.staying)
-        self.result_moves = ResultMoves(reactor, node_id, peers, store, pulls, copies)
+        self.mover = Mover(pulls)
+        self.replicas = Replicas(reactor, info, clients, peers, store, pulls, self.mover, copies, demand.view.staying)
+        self.result_moves = ResultMoves(reactor, node_id, peers, store, copies)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
@@ -215,11 +217,16 @@ class Raylet:
         owners = succession.owners
         when_decided = succession.when_decided
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, succession.logic, when_decided)
-        self.unreported = UnreportedResults(node_id, peers, store, copies, pulls, succession.logic, when_decided)
+        self.unreported = UnreportedResults(node_id, peers, store, copies, succession.logic, when_decided)
         self.eviction = WorkerEviction(
             reactor, status, clients, processes, setups, leases, actors, groups, owners, demand.view
         )
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, owners)
+        self.mover.policies = {
+            Purpose.RESULT: self.result_moves,
+            Purpose.DRAIN: self.migration,
+            Purpose.COPY: self.replicas,
+        }
         candidates = partial(replica_candidates, node_id, peers, demand.view.stays, gcs)
         self.state_replica = StateReplica(reactor, services, info, status, candidates, directory)
         self.copy_maintenance = CopyMaintenance(
@@ -356,7 +363,7 @@ class Raylet:
         local.register(TasksThrottled, Client.on_throttled)
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
-        local.register(m.ObjectsMovedAck, self._on_move_seen)
+        local.register(m.ObjectsMovedAck, self.relay.on_move_seen)
         local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
         local.register_with_payload(m.TransferOwnership, self.succession.on_snapshot)
@@ -390,14 +397,14 @@ class Raylet:
         requests.register(n.FindObjects, self.copies.on_find)
         requests.register(n.PromoteCopies, self.copies.on_keep)
         requests.register(n.DropCopies, self._on_drop)
-        requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
-        requests.register(n.TakeObjects, self._on_take)
+        requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x))
+        requests.register(n.TakeObjects, self.mover.on_take)
         replies.register(n.NodeLoad, self.loads.on_report)
         replies.register_with_payload(n.ToRemoteClient, self.relay.on_reply)
         replies.register(n.CheckOwners, self.peer_server.on_check_owners)
         replies.register(n.LeasesEnded, lambda peer, message: self.demand.end_leases(message.lease_ids))
         replies.register(n.ObjectsFound, self.copies.on_found)
-        replies.register(n.ObjectsTaken, self._on_taken)
+        replies.register(n.ObjectsTaken, self.mover.on_taken)
         for request in REQUESTS:
             requests.register_with_payload(request, lambda link, *each: self.succession.on_message(link.peer, *each))
         for reply in REPLIES:
@@ -542,15 +549,6 @@ class Raylet:
         else:
             log.warning("the GCS sent an unexpected %s", type(message).__name__)
 
-    def _on_take(self, link: Link, message: n.TakeObjects) -> None:
-        self._mover_of(message.value).on_take(link, message)
-
-    def _on_taken(self, peer: Peer, message: n.ObjectsTaken) -> None:
-        self._mover_of(message.value).on_taken(peer, message)
-
-    def _mover_of(self, value: int) -> ResultMoves | Replicas | ObjectMigration:
-        return self.result_moves if value < 0 else self.replicas if value else self.migration
-
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         self.unreported.on_taken_over(object_id, owner)
 
@@ -560,18 +558,10 @@ class Raylet:
             self.trimmer.on_request(message.needed_slices)
 
     def _on_drop(self, link: Link, message: n.DropCopies) -> None:
-        if message.unreported:
-            self.unreported.on_verdict(message.object_ids, confirmed=False)
-        elif message.needed_slices:
+        if message.needed_slices:
             self.trimmer.add(message.needed_slices)
-        else:
+        elif not message.unreported:
             self.store.drop_copies(message.object_ids)
-
-    def _on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
-        if message.reviewed_on:
-            self.unreported.pass_verdict(message)
-        else:
-            self.relay.on_move_seen(client, message)
 
     def _on_seal(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)

@@ -75,6 +75,11 @@ def parts_of(slices: Iterable[bytes], count: int) -> Iterator[tuple[int, bytes]]
     yield 0, b"".join([_HEAD, _BYTES8.pack(b"\x8e", _ENTRY.size * count), *table, _MIDDLE])
 
 
+def checksums_in(first_part: bytes) -> list[int]:
+    """The checksum of each return, from the part of a container that has its table."""
+    return [checksum for _, _, checksum in _ENTRY.iter_unpack(first_part[_TABLE_AT : -len(_MIDDLE)])]
+
+
 def read_pinned(
     arena_fd: int,
     wanted: Mapping[bytes, Sequence[int]],

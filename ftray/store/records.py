@@ -174,7 +174,7 @@ class StoredObject(msgspec.Struct, eq=False):
     creator: bytes
     primary: bool
     attempt: int = 0
-    """The task attempt that created it."""
+    """The field of this name in `CreateObject`."""
     sealed: bool = False
     freed: bool = False
     """Freed or superseded: deleted when its last pin is released."""
@@ -185,8 +185,6 @@ class StoredObject(msgspec.Struct, eq=False):
     checksum: int = 0
     lost: str = ""
     """Why the copy was lost."""
-    in_doubt: bool = False
-    """Whether the creator may not have reported the object. Its value may then be that of a retry on another node."""
 
     @property
     def is_spilled(self) -> bool:

@@ -12,7 +12,6 @@ Rules
 - One copy is wanted on a stable node, if need be beyond the number. Nothing waits for a stable node that refuses or is
   unreachable. A declaration of one copy asks only for that, and prefers the owner's node.
 - Asking a node is idempotent, so asking one that has a copy verifies it.
-- An earlier attempt of the object's task may have left another value on a node. It is freed before the node is asked.
 - No live copy is removed before its object is freed: readers may have been sent there. A transfer that was given up
   and then succeeds leaves one copy too many.
 
@@ -36,7 +35,6 @@ STORE_FULL = 0.8
 REFUSALS_MAX = 8
 """The most refusals in one round. After that the source is probably at fault, and the other nodes are spared."""
 PAUSE_MS = Backoff(100.0, 60_000.0)
-ATTEMPTS_CLEARED = 8
 
 
 class Take(Struct, frozen=True):
@@ -50,15 +48,6 @@ class Take(Struct, frozen=True):
     value: int
     may_refuse: bool = False
     """The copy is not needed for the number, or another node could take it."""
-
-
-class Clear(Struct, frozen=True):
-    """Effect: free what an earlier attempt of the object's task left on a node, which may be another value."""
-
-    node_id: bytes
-    object_id: bytes
-    owner: bytes
-    attempt: int
 
 
 class Search(Struct, frozen=True):
@@ -83,7 +72,7 @@ class Report(Struct, frozen=True):
     """The wait has ended by its deadline, while other nodes might still take a copy."""
 
 
-Effect: TypeAlias = Take | Clear | Search | Report
+Effect: TypeAlias = Take | Search | Report
 
 
 class CopySet(Struct, eq=False):
@@ -92,10 +81,7 @@ class CopySet(Struct, eq=False):
     owner: bytes
     size: int
     value: int
-    """Tells this value from those of other attempts of the object's task."""
-    attempt: int
-    """The attempt that made the value."""
-    cleared: dict[bytes, None] = {}
+    """Tells the answers about this set from those about an earlier set with the same id."""
     count: int = 0
     request: int = 0
     rounds: int = 0
@@ -153,21 +139,18 @@ class Replication:
         count: int,
         nodes: Iterable[bytes],
         deadline_ms: float,
-        attempt: int | None = None,
+        is_new: bool = False,
         verify: bool = False,
     ) -> None:
-        """Keeps `count` copies of an object, which the owner believes to be on the live `nodes`. With `attempt`, they
-        have a new value, made by that attempt of its task."""
+        """Keeps `count` copies of an object, which the owner believes to be on the live `nodes`. With `is_new`, no
+        other copy counts."""
         former = copies = self.sets.get(object_id)
         known = dict.fromkeys(nodes)
-        if copies is None or attempt is not None:
+        if copies is None or is_new:
             self._values += 1
-            copies = self.sets[object_id] = CopySet(owner, size, self._values, attempt or 0)
+            copies = self.sets[object_id] = CopySet(owner, size, self._values)
             if former is not None:
                 copies.touched = former.touched
-                copies.attempt = max(copies.attempt, 1)
-                for node_id in (x for x in former.touched if x not in known):
-                    self._clear(node_id, object_id, copies)
         copies.count = count
         copies.request = request
         copies.size = size
@@ -183,7 +166,7 @@ class Replication:
         """A draining node has given its copy to another."""
         if (copies := self.sets.get(object_id)) is not None:
             copies.touched[to_node] = None
-            if from_node in copies.nodes:  # else it had the value of another attempt
+            if from_node in copies.nodes:
                 del copies.nodes[from_node]
                 copies.nodes[to_node] = None
                 self._changed[object_id] = None
@@ -311,9 +294,6 @@ class Replication:
             if not node_id:
                 break
             self._given[node_id] += copies.size
-            if copies.attempt and node_id not in copies.cleared:
-                copies.cleared[node_id] = None
-                self._clear(node_id, object_id, copies)
             self._ask(node_id, object_id, copies, may_refuse)
 
     def _settle_and_report(self, object_id: bytes, copies: CopySet, short: bool, hopeful: bool, now_ms: float) -> None:
@@ -390,11 +370,6 @@ class Replication:
         copies.asked[node_id] = copies.touched[node_id] = None
         source = sources[copies.rounds % len(sources)]
         self._effects.append(Take(node_id, object_id, copies.owner, copies.size, source, copies.value, may_refuse))
-
-    def _clear(self, node_id: bytes, object_id: bytes, copies: CopySet) -> None:
-        """A copy that was fetched is stored as attempt 0."""
-        for attempt in (0, *range(max(1, copies.attempt - ATTEMPTS_CLEARED), copies.attempt)):
-            self._effects.append(Clear(node_id, object_id, copies.owner, attempt))
 
 
 def _set(table: dict[bytes, None], key: bytes, present: bool) -> None:

@@ -15,16 +15,16 @@ Rules:
   `begin_restore` allocates space again and the shell reads the file. After `restored` the file remains, so eviction
   needs no second write. During I/O the disk holds a pin like any client.
 - A file is deleted with its generation (`take_unlinks`). A damaged file makes the object *lost*: readers get the reason
-  until its owner frees it or any attempt writes it again. Copies and a generator's replayed items come as attempt 0.
+  until its owner frees it or it is written again.
 - If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
 - An unpinned container may be **trimmed**: the shell rewrites it smaller while its readers wait.
 - A client may get a **loan** of free space, and write objects there on its own (`ledger.py`). `adopt` enters each as
   if attempt 0 had just created and sealed it.
-- A retried task reuses its object ids. A later attempt's object replaces an earlier one's, sealed or not: the owner
-  never learned of that one, or it would not have retried. An earlier attempt that arrives late changes nothing. Within
-  one attempt, a sealed object stays and an unsealed one is superseded. Readers and writers of the older bytes keep them
-  until they release them. So an id may have several *generations*, and lookups find only the newest, unless it is
-  freed. A release names only the id: a client's pins on several generations are all held until its releases match them.
+- An id names one value (`ids.value_id_of`). If it is created again, a sealed object stays and an unsealed one is
+  superseded. Only for the previous release do a task's attempts share an id, and then the highest `attempt` wins.
+- Readers and writers of a freed or superseded object keep its bytes until they release them. So an id may have several
+  *generations*, and lookups find only the newest, unless it is freed. A release names only the id: a client's pins on
+  several generations are all held until its releases match them.
 
 Rejected: refusing an id while an old generation is pinned (a reader that keeps an array would block the retry forever);
 pin numbers (readers would carry them for a rare case); writing and evicting in one step (an object written in advance
@@ -36,6 +36,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
+from ftray.ids import OBJECT_ID_BYTES, LaterValues
 from ftray.store.allocator import PAGE_BYTES, Allocator
 from ftray.store.ledger import LEDGER_BYTES
 from ftray.store.records import (
@@ -74,7 +75,7 @@ class ObjectTable:
 
     __slots__ = (
         "_allocator", "_cached", "_clients", "creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
-        "_file_bytes", "_files", "_loans", "_targets",
+        "_file_bytes", "_files", "_loans", "_targets", "later_values",
         "_freed_count", "_jobs", "_jobs_total", "_objects", "_owned", "_released", "_restored_total", "_spillable",
         "spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "spilling_bytes", "_unlinks",
     )  # fmt: skip
@@ -83,6 +84,7 @@ class ObjectTable:
         self._allocator = Allocator(capacity_bytes, PAGE_BYTES)
         self._objects: dict[bytes, StoredObject] = {}
         """The current generation, by id."""
+        self.later_values = LaterValues()
         self._freed: dict[bytes, list[StoredObject]] = {}
         """Freed or superseded generations that are still pinned."""
         self._freed_count = 0
@@ -154,21 +156,11 @@ class ObjectTable:
         if object_id not in self:
             return False
         entry = self._objects[object_id]
-        entry.in_doubt = False
         if not entry.primary:
             self._uncache(entry)
             entry.primary = True
             self._queue_unpinned(entry)
         return True
-
-    def doubt(self, object_id: bytes, creator: bytes) -> None:
-        """Marks a result until it is promoted, unless another client's value has taken its place."""
-        entry = self._objects[object_id]
-        entry.in_doubt |= entry.creator == creator
-
-    def is_in_doubt(self, object_id: bytes) -> bool:
-        entry = self._objects.get(object_id)
-        return entry is not None and entry.in_doubt and entry.primary
 
     def demote(self, object_id: bytes) -> None:
         """Makes this copy evictable, because another node now has the primary."""
@@ -195,6 +187,8 @@ class ObjectTable:
         if found is not None:
             self._mark_freed(found)
         self._objects[entry.object_id] = entry
+        if len(entry.object_id) > OBJECT_ID_BYTES:
+            self.later_values.add(entry.object_id)
         self._owned.setdefault(entry.owner, {})[entry.object_id] = None
         self._add_pin(entry, entry.creator)
 
@@ -696,6 +690,8 @@ class ObjectTable:
         """Hides a generation from lookups; it is deleted with its last pin."""
         self._uncache(entry)
         del self._objects[entry.object_id]
+        if self.later_values:
+            self.later_values.discard(entry.object_id)
         ids = self._owned[entry.owner]
         del ids[entry.object_id]
         if not ids:

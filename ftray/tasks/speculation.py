@@ -14,7 +14,7 @@ A cancelled copy is *stale*: whatever it sends is discarded.
 Rules
 - A backup costs nothing until it is pushed to a worker. Until then it is withdrawn if the node comes back, or if the
   last attempt ends, because the other nodes may stay full for ever.
-- Live attempts are on different nodes: in one store the later attempt's results would replace the earlier one's.
+- Live attempts are on different nodes.
 - A lease with a stale attempt takes no more tasks, so it never holds two attempts of one task.
 """
 
@@ -168,6 +168,25 @@ class Backups:
         race.running = {lease: each for lease, each in race.running.items() if each is not attempt}
         self._review(race)
         return None
+
+    def reject(self, lease: Lease, attempt: TaskRecord) -> None:
+        """Stops a backup that yields other items than the attempt before it, unless that one has ended."""
+        if len(self.races[attempt.task_id].running) > 1:
+            self.lose(attempt, final=True)
+            self._cancel(lease, attempt, force=False, recursive=False)
+
+    def restart(self, task: TaskRecord, force: bool) -> None:
+        """Makes the attempts of a task stale that workers have, and queues a new one."""
+        if task.state is RACING:
+            self.keep_one(task)
+        lease = self._dispatcher.lease_of(task) if task.state is SENT else None
+        if lease is None or task.cancelled or (lease, task) in self._dispatcher.pushes:
+            return
+        lease.inflight[task.task_id] = replace(task, original=task, pinned_ids=())
+        self._cancel(lease, lease.inflight[task.task_id], force, recursive=False)
+        self._tasks.move(task, SETTLING)
+        task.next_attempt()
+        self._dispatcher.requeue([task])
 
     def keep_one(self, task: TaskRecord, force: bool = False, recursive: bool = False) -> None:
         """Cancels all attempts of a racing task but one."""

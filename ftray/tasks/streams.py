@@ -6,7 +6,8 @@ may continue. A `Stream` at the owner handles items and decides on the notificat
 
 Rules:
 - Items of one attempt arrive in order, without gaps. A retry restarts at item 0. Items that have already arrived are
-  skipped, so that no item is read twice and values already read stay valid.
+  skipped, so that no item is read twice and values already read stay valid. If the retry yields other items
+  (`delivered_items.py`), the stream is *rewound* to the first of them, or fails if that one was read.
 - An item is unread until the worker learns that it was read. At most `items_max` are unread, with less than `bytes_max`
   bytes before the last one.
 - If there will be no reader (all callers wait for the end, or want the list of all items), arrival counts as reading.
@@ -162,6 +163,12 @@ class Stream:
         if self.free:
             self._unreported_bytes += size
         return TAKE
+
+    def rewind(self, count: int) -> None:
+        """Takes back the items after the first `count`, none of which was read."""
+        while self.arrived > count:
+            self.arrived -= 1
+            self._sizes.pop()
 
     def end(self, yielded: int) -> bool:
         """The task ended after this many items, perhaps fewer than an earlier attempt. False if some are missing."""

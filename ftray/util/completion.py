@@ -208,7 +208,10 @@ class Completions(Iterator[R]):
         stored = [x for x in self._batch if (entry := entries.get(x)) is not None and entry.state is IN_STORE]
         if len(stored) > 1:
             try:
-                self._read.update(zip(stored, core.objects.load_stored(stored), strict=True))
+                rollbacks = core.objects.uses.rollbacks
+                values = core.objects.load_stored(stored)
+                if core.objects.mark_seen(stored, rollbacks):
+                    self._read.update(zip(stored, values, strict=True))
             except Exception as error:  # one is lost or cannot be unpickled: reading them singly raises its error
                 if raised_by_handler(error):
                     raise

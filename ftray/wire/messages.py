@@ -262,6 +262,8 @@ class Registered(Message, tag=40):
     """Both always true, see `releases.py`."""
     explains_waits: bool = False
     """The raylet knows `wait_messages.py` and the queries of `ftray/waits`."""
+    knows_value_ids: bool = False
+    """The raylet can fetch a value whose id names an attempt."""
 
 
 class DeathCauseReply(Message, tag=46):

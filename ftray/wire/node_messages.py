@@ -63,6 +63,8 @@ class CopiesFreed(Message, tag=102):
     object_ids: tuple[bytes, ...]
     attempt: int = -1
     """The field of this name in `FreeObjects`."""
+    all_values: bool = False
+    """The values of the objects' other attempts are freed too."""
 
 
 class DropCopies(Message, tag=141):
@@ -72,7 +74,7 @@ class DropCopies(Message, tag=141):
 
     object_ids: tuple[bytes, ...]
     unreported: bool = False
-    """Instead: these objects are located on other nodes, so what a dead worker has stored for them may go."""
+    """Only the previous release sets this field, and such a message is ignored."""
     needed_slices: NeededSlices = {}
     """Instead: the containers to trim."""
 
@@ -122,8 +124,6 @@ class FindObjects(Message, tag=107):
 
     request: int
     object_ids: tuple[bytes, ...]
-    is_origin: bool = True
-    """The owner has located one of them on the receiver, so its results in doubt count too."""
 
 
 class ObjectsFound(Message, tag=108):
@@ -146,7 +146,7 @@ class TakeObjects(Message, tag=117):
 
     objects: dict[bytes, RemoteLocation]
     value: int = 0
-    """0 if the sender is draining. Otherwise it keeps several copies, and the answer repeats this number."""
+    """The request's number, which the answer repeats. Its sign gives the purpose (`raylet/objects/mover.py`)."""
     may_refuse: bool = False
     """The sender can do without these copies (`store/intake.py`)."""
 

@@ -21,6 +21,8 @@ class PeerHello(Message, tag=1, omit_defaults=True):
     is_driver: bool = False
     takes_attempt_reports: bool = False
     """Always true, see `releases.py`."""
+    knows_value_ids: bool = False
+    """The sender and its node can read a value whose id names an attempt."""
 
 
 class AddBorrowers(Message, tag=10, omit_defaults=True):

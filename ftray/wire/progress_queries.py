@@ -65,6 +65,8 @@ class SaveProgress(PeerQuery):
     """If set, the parts are appended to the value of this rank."""
     size_bytes: int = 0
     """The size of all parts; 0 from release 0.2.0."""
+    arguments: dict[bytes, int] = {}
+    """The digests of the reference arguments that the value was made from."""
 
 
 class LoadProgress(PeerQuery):
@@ -87,6 +89,8 @@ class Part(Struct, array_like=True):
     knows_calls: bool = False
     """False from a keeper of release 0.2.0, which ignores `call` and `base`."""
     job_may_restart: bool = False
+    arguments: dict[bytes, int] = {}
+    """The field of this name in `SaveProgress`."""
 
 
 class ProgressWarning(PeerQuery):

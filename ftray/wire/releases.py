@@ -7,6 +7,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | it lacks | known by | so |
 | --- | --- | --- |
 | the query `release` | its refusal | a node that joins tells it from older releases by the queries that it lists |
+| value ids | no `knows_value_ids` | attempts for it or on it share an id; as a reader it needs `legacy_readers.py` |
+| `Value.digest`, `PackedTask.digests` | 0; empty | the values that it makes or hands over are not compared |
 | `WriteState.size_bytes` | 0 | its state is refused only as it arrives, and displaces no other |
 | `ReplicaRefusal.is_full` | | its refusal is logged only after 5 s |
 | `RecordsHeld.is_full` | | it takes any records, and stays with a full replica |

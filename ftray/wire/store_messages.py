@@ -1,6 +1,7 @@
 """Messages between drivers or workers and their node about its object store.
 
-Role: pure data, a part of the union in `messages.py`, which re-exports these names.
+Role: pure data, a part of the union in `messages.py`, which re-exports these names. An `object_id` in these
+messages is the id of one value of an object (`ids.value_id_of`).
 """
 
 import msgspec
@@ -31,7 +32,7 @@ class CreateObject(Message, tag=25):
     size: Count
     owner: bytes
     attempt: int = 0
-    """The task attempt that creates it. A later attempt's value replaces an earlier one's."""
+    """For an owner of the previous release, whose attempts share an id: a later one replaces an earlier one's value."""
     waited_ms: Milliseconds = 0.0
     """Time since the first request, if writing its file then failed."""
     owner_node: bytes = b""
@@ -124,9 +125,9 @@ class FreeObjects(Message, tag=30):
 
     object_ids: tuple[bytes, ...]
     nodes: dict[int, bytes] = {}
-    """By position, the primary copy's node if it is remote, or EVERYWHERE if there may be unreported copies."""
+    """By position, the primary copy's node if it is remote. EVERYWHERE frees all values of the object on all nodes."""
     attempt: int = -1
-    """If set, frees only this attempt's values on these nodes. Other attempts' values stay."""
+    """From an owner of the previous release: frees only the values with this `CreateObject.attempt`."""
     needed_slices: dict[bytes, NeededSlices] = {}
     """By node: the containers to trim there."""
 
@@ -202,7 +203,7 @@ class CopiesFound(Message, tag=111):
     unanswered: tuple[bytes, ...] = ()
     """Nodes that are not known to be dead, did not answer, and may have a copy."""
     sizes: dict[int, int] = {}
-    """By position, the size of the copy. One from another attempt of the task may differ."""
+    """By position, the size of the copy. That of a container depends on how far it is trimmed."""
 
 
 class ObjectsMoved(Message, tag=119):
@@ -219,10 +220,6 @@ class ObjectsMoved(Message, tag=119):
 class ObjectsMovedAck(Message, tag=120):
     from_node: bytes
     object_ids: tuple[bytes, ...]
-    reviewed_on: bytes = b""
-    """Without a `from_node`: the node of the worker that has exited."""
-    confirmed: bool = False
-    """Whether the objects are located there."""
 
 
 class PrefetchObjects(Message, tag=130):
@@ -260,7 +257,7 @@ class KeepCopies(Message, tag=210):
     wait_ms: Milliseconds
     """How long the answer may wait for nodes that are unreachable or refuse."""
     attempt: int | None = None
-    """If set, this attempt of the object's task has made a new value, which replaces the copies so far."""
+    """If set, the value has just been written, so no copy that is known under its id counts."""
     verify: bool = False
     """Some of the known copies may be gone."""
     drained_from: bytes = b""

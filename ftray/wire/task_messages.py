@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from ftray.wire.values import Count, Dependency, Message, Value
+from ftray.wire.values import Count, Dependency, Digest, Message, Value
 
 STREAMING = -1
 """`num_returns` of a generator task: each item comes in a `TaskYield` of its own."""
@@ -57,6 +57,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """The concurrency group of an actor call; empty for the default group."""
     labels: tuple[tuple[str, str], ...] = ()
     """The option `_labels` of the task, or of the called actor. Workers do not get the labels."""
+    accept_differences: bool = False
+    """Whether the values of different attempts may be combined although they differ."""
     has_repeated_parent: bool = False
     """Whether the submitter has `TaskContext.is_repeated`. No option sets this."""
 
@@ -100,7 +102,7 @@ class UntimedPush(Message, tag=2):
     max_calls: int = 0
     """The worker exits after this many calls of the function; 0 is no limit."""
     kept: Count = 0
-    """For a retried generator: how many leading items already exist and stay unchanged."""
+    """For a retried generator whose attempts share their value ids: how many leading items must stay unchanged."""
     place: bytes = b""
     """The task's placement group, followed by one byte if child tasks run in it too."""
 
@@ -159,6 +161,8 @@ class PushActorTask(Message, tag=3):
     caller."""
     durable_caller: bytes = b""
     """The id of the calling actor, if the call has a `key`. The sender may be that actor's successor."""
+    retriable: bool = False
+    """Whether the call may run again, so that its stored results need digests."""
 
 
 class TaskDone(Message, tag=4):
@@ -233,6 +237,8 @@ class TaskYield(Message, tag=8):
     store_bytes: Count = 0
     store_used: float | None = None
     """The used share of the store that has a stored item, as in `TaskReturns`."""
+    sample: Digest = 0
+    """The sampled digest of a stored item."""
 
 
 class PauseOutput(Message, tag=290):

@@ -12,6 +12,10 @@ import msgspec
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """A size, position or serial number. Adding to it leaves an integer that can be encoded."""
+Digest = Annotated[int, msgspec.Meta(ge=0)]
+"""A hash of a serialized value (`serialization/digests.py`); 0 if none was computed."""
+UNCOMPARED = 1
+"""The digest of a value whose bytes are expected to differ in each attempt, such as one that contains references."""
 Milliseconds = Annotated[float, msgspec.Meta(ge=0)]
 Amounts = dict[str, Annotated[float, msgspec.Meta(ge=-(2.0**62), le=2.0**62)]]
 """A node's resources. Free ones may be negative."""
@@ -45,13 +49,16 @@ class Ref(Message, omit_defaults=True):
     """In a reply: the small value, which the receiver keeps for a successor of the owner."""
 
 
-class Value(Message):
+class Value(Message, omit_defaults=True):
     """A return value, dependency or owner's reply. It takes `size` bytes of the payload unless it is in the store."""
 
     kind: ValueKind
     size: Count
     node_id: bytes = b""
     refs: tuple[Ref, ...] = ()
+    attempt: Count = 0
+    """The attempt in the id of a stored value (`ids.value_id_of`)."""
+    digest: Digest = 0
 
 
 class Dependency(Message, omit_defaults=True):

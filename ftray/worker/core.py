@@ -224,18 +224,22 @@ class Core:
         ):
             for object_id, entry in entries.items():
                 self._on_freed(object_id, entry)
+        elif objects.uses.tasks:
+            objects.uses.on_freed(ids)
 
     def _on_freed(self, object_id: bytes, entry: Entry) -> None:
         if entry.waiters:
             self.borrowing.on_freed_while_awaited(object_id, entry)
         self.objects.freed(object_id, entry)
         self.policy.on_freed(object_id)
+        if self.objects.uses.tasks:
+            self.objects.uses.on_freed((object_id,))
         if object_id in self.escapes.recorded:
             self.escapes.on_freed(object_id)
         if self.checkpoints is not None:
             self.checkpoints.on_freed(object_id)
         if entry.state is IN_STORE:
-            self.recovery.on_freed(object_id, entry.value.node_id)
+            self.recovery.on_freed(object_id, entry.value)
         elif entry.task is not None:
             self.streams.on_freed(object_id, entry.task)
         elif (moved := self.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again

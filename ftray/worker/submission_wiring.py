@@ -147,8 +147,9 @@ class Submission:
         objects.copies = copies = ObjectCopies(runtime, raylet, logic, objects.send_frees)
         costs = OwnerCosts(runtime, dispatcher)
         history = OwnerHistory(runtime, raylet, costs)
-        self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter, history)
-        self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
+        unfinished = dispatcher.tasks.by_id.values()
+        self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter, history, unfinished)
+        self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic, recovery)
         log = TaskLog(runtime, raylet, costs)
         self.task_manager = tasks = TaskManager(
             runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log, dispatch, policy
@@ -216,6 +217,9 @@ class Submission:
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery = recovery
         objects.reconstruction = logic
+        objects.uses = logic.uses
+        logic.uses.may_track = tasks.may_track
+        borrowing.tasks_at = submitter.tasks_at
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
         objects.describe = reasons.of_object
         register = raylet.router.register

@@ -39,6 +39,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     """The signature without `self`, as text (`signatures.py`); empty if unknown."""
     read_only: bool = False
     """The method is declared not to change the state. False in the handles of earlier releases."""
+    accept_differences: bool = False
 
     def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
         """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
@@ -55,6 +56,8 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
             changes["name"] = options["name"]
         if options.get("read_only"):
             changes["read_only"] = True
+        if options.get("accept_differences") is not None:
+            changes["accept_differences"] = options["accept_differences"]
         if (ahead_max := backpressure_limit(options, -1)) >= 0:
             changes["ahead_max"] = ahead_max
         return msgspec.structs.replace(self, **changes)
@@ -68,6 +71,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
             ahead_max=ahead_max if self.num_returns < 0 else 0,
             concurrency_group=self.group,
             labels=labels,
+            accept_differences=self.accept_differences,
         )
 
 

@@ -45,6 +45,7 @@ TASK_OPTIONS = frozenset(
         "max_retries",
         "retry_exceptions",
         "speculative",
+        "accept_differences",
         "copies",
         "timeout_s",
         "checkpoint",
@@ -73,8 +74,8 @@ ACTOR_OPTIONS = frozenset(
     )
 )
 _COMMON_METHOD_OPTIONS = frozenset(
-    ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", *AHEAD_OPTIONS, *HINTS)
-)
+    ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", "accept_differences")
+).union(AHEAD_OPTIONS, HINTS)
 METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"idempotency_key"}
 DECLARED_METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"read_only"}
 """The options of `ftray.method`. A caller cannot declare that a method only reads."""
@@ -273,6 +274,7 @@ VALUE_CHECKS: dict[str, Callable[[str, Any, str], object]] = {
     "retry_exceptions": _check_exception_types,
     "runtime_env": lambda name, value, what: RuntimeEnv.of(value),
     "speculative": _check_bool,
+    "accept_differences": _check_bool,
     "timeout_s": _check_seconds,
 }
 """The function `check(name, value, what)` of each option, except for those of resources and placement."""
@@ -326,6 +328,7 @@ def task_options(
         retry_exceptions=exception_names(options.get("retry_exceptions")),
         priority=float(options.get("priority") or 0),
         timeout_s=0.0 if timeout_s is None or timeout_s > TIMEOUT_MAX_S else float(timeout_s),
+        accept_differences=bool(options.get("accept_differences")),
         speculative=bool(options.get("speculative")) and retry_limits(options, config)[0] != 0,
         copies=options.get("copies") or 1,
         max_calls=max_calls,

@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from ftray import system
+from ftray.api.calls.progress_arguments import ProgressArguments
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.exceptions import ProgressError
 from ftray.gcs.state.tables import JobState
@@ -90,6 +91,7 @@ class KeeperClient:
         self._attempt = context.attempt
         self._is_in_pool = bool(context.actor_id)
         self._call = call
+        self._arguments = ProgressArguments(core, context.task_id, context.attempt)
         peer = context.link.peer
         self._owner: Address = (peer.worker_id, peer.endpoint)
         self._is_owned_by_driver: bool = peer.is_driver
@@ -115,7 +117,7 @@ class KeeperClient:
                 turn = self._turn(keeper, saves=False)
         if (first := self._part(keeper, turn, 0)) is None:
             return None
-        if self._call and not first.knows_calls:
+        if (self._call and not first.knows_calls) or not self._arguments.match(first.arguments):
             return Values()
         data = bytearray(first.data)
         for index in range(1, first.count):
@@ -183,6 +185,7 @@ class KeeperClient:
             query = SaveProgress(
                 self._id(turn), self._owner, rank, index, count, part, turn.checkpoint, self._call, base, size_bytes
             )
+            query.arguments = self._arguments.digests()
             answer = self._ask_keeper(keeper, query)
             if answer is None or answer == STALE_BASE:
                 return False

@@ -16,6 +16,7 @@ from ftray.serialization.codec import serialize
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, FREE
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
+from ftray.wire.values import UNCOMPARED
 from ftray.worker.execution.generators import close_quietly
 from ftray.worker.submission.streams import StreamManager, StreamRecord
 
@@ -74,7 +75,8 @@ class Producer:
             record = core.streams.records.get(task.task_id)
             if record is not None:
                 object_id = record.head_id if record.head is not None else record.item_id(self.index)
-                message = TaskYield(task.task_id, task.attempt, self.index, Value(INLINE, len(data)))
+                sent = Value(INLINE, len(data), digest=UNCOMPARED if value.refs else 0)
+                message = TaskYield(task.task_id, task.attempt, self.index, sent)
                 core.streams.item(message, data, b"", "")
                 if value.refs and object_id in core.runtime.entries:
                     core.runtime.table.set_contains(object_id, [ref.binary() for ref in value.refs])

@@ -125,6 +125,7 @@ def join(
         _adopt_config(core, config)
     core.runtime.node_id = registered.node_id
     core.runtime.job_id = registered.job_id
+    core.runtime.knows_value_ids = registered.knows_value_ids
     core.runtime.namespace = registered.namespace or namespace
     core.runtime.root_context = TaskContext(driver_prefix(core.runtime.job_id, worker_id), b"")
     core.gcs.set_endpoints(list(registered.gcs_endpoints))

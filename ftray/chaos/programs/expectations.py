@@ -34,6 +34,7 @@ UNAVAILABLE = "ActorUnavailableError"
 OWNER_DIED = "OwnerDiedError"
 LOST = "ObjectLostError"
 NOT_REBUILT = "ObjectReconstructionFailedError"
+DIFFERED = "AttemptsDifferError"
 EXHAUSTED = "ObjectReconstructionFailedMaxAttemptsExceededError"
 EVICTED = "ObjectReconstructionFailedLineageEvictedError"
 NO_ROOM = ("OutOfDiskError", "ObjectStoreFullError")
@@ -238,7 +239,7 @@ class Expectations:
         if planned.errors and stored and self._losses and call.retry_exceptions != "no":
             parts.append(_may(EXHAUSTED))  # its exceptions have spent the retries
         if call.recut and (self._faults.total or self.planned_retries(call) or self._restarts(call.actor)):
-            parts.append(_may(NOT_REBUILT))
+            parts.append(_may(DIFFERED))
         return _all_of(parts)
 
     def _planned(self, call: s.Call) -> Expected:

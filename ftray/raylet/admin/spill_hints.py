@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from ftray.ids import object_id_of
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients
@@ -61,7 +62,7 @@ class SpillHints:
         owner = self._store.table.owner_of_primary(object_id)
         if owner is None:
             return
-        self._batch.setdefault(owner, {})[object_id] = size_bytes
+        self._batch.setdefault(owner, {})[object_id_of(object_id)] = size_bytes
         self._batch_bytes += size_bytes
         self._batch_objects += 1
         capacity_bytes = self._store.table.capacity_bytes

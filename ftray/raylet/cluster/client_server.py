@@ -117,6 +117,7 @@ class ClientServer:
             takes_reports=True,
             collects_garbage=True,
             explains_waits=True,
+            knows_value_ids=True,
         )
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

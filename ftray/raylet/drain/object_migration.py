@@ -24,7 +24,7 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling import draining as d
 from ftray.succession.logic.owners import Owners
 from ftray.wire.messages import ObjectsMovedAck
-from ftray.wire.node_messages import ObjectsTaken, TakeObjects
+from ftray.wire.node_messages import TakeObjects
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.store_messages import RemoteLocation
 
@@ -35,7 +35,7 @@ RESEND_MS = 1_000.0
 
 
 class ObjectMigration:
-    """A `Drainable`."""
+    """A `Drainable` and a `MovePolicy`."""
 
     def __init__(
         self,
@@ -94,11 +94,12 @@ class ObjectMigration:
         for node_id, object_ids in late.items():
             self._notify_owners(node_id, object_ids)
 
-    def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
-        for object_id, why in message.failed.items():
-            log.warning("object %s was not taken by node %s: %s", object_id.hex(), short(peer.node_id), why)
-            self.on_refused.emit(object_id)
-        self._notify_owners(peer.node_id, message.object_ids)
+    def on_answer(self, node_id: bytes, number: int, value_id: bytes, error: str) -> None:
+        if error:
+            log.warning("object %s was not taken by node %s: %s", value_id.hex(), short(node_id), error)
+            self.on_refused.emit(value_id)
+        else:
+            self._notify_owners(node_id, (value_id,))
 
     def _notify_owners(self, node_id: bytes, object_ids: Iterable[bytes]) -> None:
         sent = self._copies.announce_primaries(self._node_id, node_id, object_ids)
@@ -111,17 +112,12 @@ class ObjectMigration:
 
     # --- the receiving node ------------------------------------------------------------------------------------------
 
-    def on_take(self, link: Link, message: TakeObjects) -> None:
-        received = self._received.setdefault(link.peer, [])
+    def admit(self, value_id: bytes, size: int, may_refuse: bool) -> str:
+        return ""
 
-        def on_fetched(object_id: bytes, error: str) -> None:
-            if error:
-                link.send(ObjectsTaken((), {object_id: error}))
-            else:
-                received.append(object_id)
-                link.send(ObjectsTaken((object_id,)))
-
-        self._pulls.take_over(message.objects, on_fetched)
+    def on_fetched(self, from_node: bytes, value_id: bytes, error: str) -> None:
+        if not error and from_node not in self._peers.dead:
+            self._received.setdefault(from_node, []).append(value_id)
 
     def on_node_death(self, peer: Peer) -> None:
         """A draining node may die before it has notified the owners, who would then never free the copies here."""

@@ -15,6 +15,9 @@ Role: shell. `transfers.py` runs the protocol.
                                         <- whole (u8): 0 if its file turned out to be damaged
     -> received (u8)
 
+The attempt in a value id follows as a last "tried node" that begins with `_ATTEMPT_MARK`, because the question of the
+previous release has no place for it.
+
 A question with `start` = SLICES names no object. If the answer is PRESENT, `ReadSlices` and `SlicesRead` follow, each
 as a block: length (u32), XXH3 (u64), bytes. The slices are a third block.
 
@@ -52,6 +55,7 @@ CHUNK_BYTES = 512 << 10
 CHUNK_BYTES_MAX = 1 << 20
 """Longer chunks are rejected."""
 SLICES = (1 << 64) - 1
+_ATTEMPT_MARK = b"attempt:"
 
 
 class DiskError(OSError):
@@ -84,8 +88,10 @@ class Request(NamedTuple):
 
 async def send_request(stream: Stream, request: Request) -> tuple[int, int, int]:
     """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
-    *fixed, tried = request
-    await stream.send_all(REQUEST.pack(*fixed, len(tried)) + b"".join(tried))
+    value_id, *fixed, tried = request
+    if attempt := value_id[OBJECT_ID_BYTES:]:
+        tried = (*tried, (_ATTEMPT_MARK + attempt).ljust(NODE_ID_BYTES)[:NODE_ID_BYTES])
+    await stream.send_all(REQUEST.pack(value_id[:OBJECT_ID_BYTES], *fixed, len(tried)) + b"".join(tried))
     what, size, place = ANSWER.unpack(await stream.receive_exactly(ANSWER.size))
     return what, size, place
 
@@ -94,6 +100,9 @@ async def receive_request(stream: Stream) -> Request:
     """Receives the next request. Raises OSError."""
     object_id, start, digest, origin, place, count = REQUEST.unpack(await stream.receive_exactly(REQUEST.size))
     tried = tuple([await stream.receive_exactly(NODE_ID_BYTES) for _ in range(count)])
+    if tried and tried[-1].startswith(_ATTEMPT_MARK):
+        object_id += tried[-1].removeprefix(_ATTEMPT_MARK)
+        tried = tried[:-1]
     return Request(object_id, start, digest, origin, place, tried)
 
 

@@ -6,7 +6,7 @@ skipped, or after `FIND_MS`. The result names the nodes that answered, since sil
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -31,9 +31,7 @@ class CopySearches:
         self._reactor = reactor
         self._pending: PendingRequests[ObjectsFound | None] = PendingRequests()
 
-    def start(
-        self, object_ids: tuple[bytes, ...], links: Mapping[bytes, Link | None], origins: Container[bytes], done: Done
-    ) -> None:
+    def start(self, object_ids: tuple[bytes, ...], links: Mapping[bytes, Link | None], done: Done) -> None:
         """A node whose link is still opening is asked `on_connected`."""
         found: dict[bytes, Copy] = {}
         answered: set[bytes] = set()
@@ -58,12 +56,12 @@ class CopySearches:
         if not links:
             done(found, answered)
             return
-        make = {x: partial(FindObjects, object_ids=object_ids, is_origin=x in origins) for x in links}
-        waiting = {node_id: self._pending.add(node_id, partial(on_answer, node_id), make[node_id]) for node_id in links}
+        make = partial(FindObjects, object_ids=object_ids)
+        waiting = {node_id: self._pending.add(node_id, partial(on_answer, node_id), make) for node_id in links}
         timer = self._reactor.call_later(FIND_MS, finish)
         for node_id, link in links.items():
             if link is not None:
-                link.send(make[node_id](waiting[node_id]))
+                link.send(make(waiting[node_id]))
 
     def on_connected(self, node_id: bytes, link: Link) -> None:
         for request in self._pending.to_resend(node_id):

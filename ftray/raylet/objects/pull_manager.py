@@ -228,7 +228,7 @@ class PullManager:
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, RemoteLocation], urgency: int) -> bool:
         """Starts pulls for the missing objects. False if none is missing."""
-        request.missing = {object_id: None for object_id, place in wanted.items() if not self._has(object_id, place)}
+        request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
             return False
         self._requests.setdefault(request.client.worker_id, []).append(request)
@@ -238,9 +238,6 @@ class PullManager:
             self._queue.want(object_id, place.size, urgency, request)
         self._reactor.call_later(0, self._start_pulls)  # not before the caller knows that it waits
         return True
-
-    def _has(self, object_id: bytes, place: RemoteLocation) -> bool:
-        return self._store.has_copy(object_id, is_named=place.node_id == self._node_id)
 
     def take_over(self, objects: Mapping[bytes, RemoteLocation], done: Callable[[bytes, str], None]) -> None:
         """Fetches objects and makes their copies here primary, unless they are freed meanwhile. `done` gets each id
@@ -293,15 +290,19 @@ class PullManager:
         if message.attempt >= 0:
             self._free_attempt(client.worker_id, message)
             return
-        self._trace_freed(message.object_ids)
-        self._free_here(client.worker_id, message.object_ids)
+        object_ids: Collection[bytes] = message.object_ids
         by_node: dict[bytes, list[bytes]] = {}
         others = self._peers.alive
         for position, node_id in message.nodes.items():
-            for each in others if node_id == EVERYWHERE else (node_id,):
-                by_node.setdefault(each, []).append(message.object_ids[position])
+            by_node.setdefault(node_id, []).append(message.object_ids[position])
+        if everywhere := by_node.pop(EVERYWHERE, None):
+            object_ids = dict.fromkeys((*object_ids, *self._store.with_other_values(everywhere)))
+            for node_id in others:
+                self._peers.send(node_id, CopiesFreed(client.worker_id, tuple(everywhere), all_values=True))
+        self._trace_freed(object_ids)
+        self._free_here(client.worker_id, object_ids)
         self._copies.drop([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
-        self._forward_free(client.worker_id, by_node, message.object_ids)
+        self._forward_free(client.worker_id, by_node, object_ids)
 
     def _free_attempt(self, owner: bytes, message: m.FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
@@ -310,11 +311,13 @@ class PullManager:
             else:
                 self._peers.send(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
-    def on_freed(self, owner: bytes, object_ids: Collection[bytes], attempt: int = -1) -> None:
-        """Frees objects of a remote owner, as reported by a peer. With `attempt`, only its values here."""
-        if attempt >= 0:
-            self._free_here(owner, object_ids, attempt)
+    def on_freed(self, message: CopiesFreed) -> None:
+        """Frees objects of a remote owner, as reported by a peer."""
+        owner = message.owner
+        if message.attempt >= 0:
+            self._free_here(owner, message.object_ids, message.attempt)
             return
+        object_ids = self._store.with_other_values(message.object_ids) if message.all_values else message.object_ids
         self._trace_freed(object_ids)
         self._free_here(owner, object_ids)
         self._forward_free(owner, {}, object_ids)
@@ -348,8 +351,7 @@ class PullManager:
         """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
         own = self._node_id
         store = self._store
-        is_named = own in message.origins
-        found = {i: own for i, x in enumerate(message.object_ids) if store.has_copy(x, is_named) and store.promote(x)}
+        found = {i: own for i, x in enumerate(message.object_ids) if store.promote(x)}
         sizes = {position: store.table.size_of(message.object_ids[position]) for position in found}
         left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
 
@@ -388,11 +390,8 @@ class PullManager:
         self._fetching[self._number] = object_id
         self._numbers[object_id] = self._number
         if self._peers.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
-            self._end(self._number, None if self._has(object_id, place) else self._unreachable(place.node_id))
+            self._end(self._number, None if self._store.has(object_id) else self._unreachable(place.node_id))
             return
-        if self._store.table.is_in_doubt(object_id):
-            self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
-            self._store.discard(object_id)
         self._store.create(
             self._fetcher,
             m.CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),

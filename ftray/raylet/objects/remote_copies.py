@@ -54,7 +54,7 @@ class RemoteCopies:
             done(found, tuple(sorted(nodes - answered - {self._node_id})))
 
         links = {x: peer.link for x, peer in peers.linked.items() if (peer.link or peer.opening) and peers.reachable(x)}
-        self._searches.start(object_ids, links, origins, finished)
+        self._searches.start(object_ids, links, finished)
 
     def drop(self, object_ids: list[bytes]) -> None:
         """Drops all copies of freed objects whose locations are unknown."""
@@ -82,7 +82,7 @@ class RemoteCopies:
         return [object_id for owned in by_owner.values() for object_id in owned]
 
     def on_find(self, link: Link, message: FindObjects) -> None:
-        here = tuple(x for x in message.object_ids if self._store.has_copy(x, message.is_origin))
+        here = tuple(filter(self._store.has, message.object_ids))
         link.send(ObjectsFound(message.request, here, tuple(map(self._store.table.size_of, here))))
 
     def on_found(self, peer: Peer, message: ObjectsFound) -> None:

@@ -22,20 +22,21 @@ from ftray.raylet.base.events import Debounced, Periodic
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.objects.copy_search import Copy
+from ftray.raylet.objects.mover import Mover
 from ftray.raylet.objects.pull_manager import PullManager, check_positions
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.budgets import journal_reserve_bytes, optional_copy_bytes
 from ftray.store.intake import NEARLY_FULL, Intake
-from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
-from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
+from ftray.store.replication import PAUSE_MS, Replication, Report, Search, Take
+from ftray.wire.node_messages import CopiesFreed, TakeObjects
 from ftray.wire.placement import is_driver_node
-from ftray.wire.reactor import Link, Reactor
+from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import CopiesKept, CountNodes, FreeObjects, KeepCopies, NodesCounted, RemoteLocation
 
 
 class Replicas:
-    """`linked_stores()` returns the used share of the stores of the linked nodes."""
+    """A `MovePolicy`. `linked_stores()` returns the used share of the stores of the linked nodes."""
 
     def __init__(
         self,
@@ -45,6 +46,7 @@ class Replicas:
         peers: PeerNodes,
         store: StoreService,
         pulls: PullManager,
+        mover: Mover,
         copies: RemoteCopies,
         linked_stores: Callable[[], dict[bytes, float]],
     ) -> None:
@@ -55,6 +57,7 @@ class Replicas:
         self._peers = peers
         self._store = store
         self._pulls = pulls
+        self._mover = mover
         self._copies = copies
         self._logic = logic = Replication(
             node_id, peers.domains, lambda: {**linked_stores(), node_id: store.used_share}, self._is_reachable
@@ -94,7 +97,7 @@ class Replicas:
             message.count,
             nodes,
             self._reactor.now_ms() + message.wait_ms,
-            message.attempt,
+            message.attempt is not None,
             message.verify,
         )
         self._plan_soon()
@@ -118,29 +121,17 @@ class Replicas:
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
-    def on_take(self, link: Link, message: TakeObjects) -> None:
-        """Takes copies for an owner on another node."""
+    def admit(self, value_id: bytes, size: int, may_refuse: bool) -> str:
+        is_new = value_id not in self._arriving and not self._store.has(value_id)
+        if (is_new or may_refuse) and (why := self._refusal(size, may_refuse)):
+            return why
+        if is_new:
+            self._arriving[value_id] = size
+            self._arriving_bytes += size
+        return ""
 
-        def answer(object_id: bytes, error: str) -> None:
-            taken, failed = ((), {object_id: error}) if error else ((object_id,), {})
-            link.send(ObjectsTaken(taken, failed, message.value))
-
-        self._take_here(message, answer)
-
-    def _take_here(self, message: TakeObjects, answer: Callable[[bytes, str], None]) -> None:
-        def on_arrived(object_id: bytes, error: str) -> None:
-            self._arriving_bytes -= self._arriving.pop(object_id, 0)
-            answer(object_id, error)
-
-        for object_id, place in message.objects.items():
-            is_new = object_id not in self._arriving and not self._store.has(object_id)
-            if (is_new or message.may_refuse) and (why := self._refusal(place.size, message.may_refuse)):
-                answer(object_id, why)
-                continue
-            if is_new:
-                self._arriving[object_id] = place.size
-                self._arriving_bytes += place.size
-            self._pulls.take_over({object_id: place}, on_arrived)
+    def on_fetched(self, from_node: bytes, value_id: bytes, error: str) -> None:
+        self._arriving_bytes -= self._arriving.pop(value_id, 0)
 
     def _refusal(self, size: int, is_optional: bool) -> str:
         """Why a copy is refused, if it is. One that its owner needs is refused only to protect a head's journal."""
@@ -169,12 +160,8 @@ class Replicas:
             return True
         return needed <= free - journal_reserve_bytes(free + self._store.table.file_bytes)
 
-    def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
-        for object_id, error in {**dict.fromkeys(message.object_ids, ""), **message.failed}.items():
-            self._on_answer(peer.node_id, message.value, object_id, error)
-
-    def _on_answer(self, node_id: bytes, value: int, object_id: bytes, error: str) -> None:
-        self._logic.on_answer(node_id, object_id, value, error and f"node {short(node_id)} took no copy: {error}")
+    def on_answer(self, node_id: bytes, number: int, value_id: bytes, error: str) -> None:
+        self._logic.on_answer(node_id, value_id, number, error and f"node {short(node_id)} took no copy: {error}")
         self._plan_soon()
 
     def needed_nodes(self) -> list[bytes]:
@@ -221,9 +208,7 @@ class Replicas:
                 self._take(effect)
             elif isinstance(effect, Report):
                 self._clients.send(effect.owner, CopiesKept(*astuple(effect)[1:]))
-            elif isinstance(effect, Clear):
-                self._clear(effect)
-            elif self._store.has_copy(effect.object_id, is_named=False):
+            elif self._store.has(effect.object_id):
                 self._logic.on_searched(effect, self._node_id)
                 self._plan_soon()
             else:
@@ -235,15 +220,9 @@ class Replicas:
         objects = {take.object_id: RemoteLocation(take.source, take.size, take.owner, self._node_id)}
         message = TakeObjects(objects, take.value, take.may_refuse)
         if take.node_id == self._node_id:
-            self._take_here(message, partial(self._on_answer, take.node_id, take.value))
+            self._mover.take_here(self._node_id, message)
         else:
             self._peers.send(take.node_id, message)
-
-    def _clear(self, clear: Clear) -> None:
-        if clear.node_id == self._node_id:
-            self._pulls.on_freed(clear.owner, (clear.object_id,), clear.attempt)
-        else:
-            self._peers.send(clear.node_id, CopiesFreed(clear.owner, (clear.object_id,), clear.attempt))
 
     def _on_found(self, search: Search, found: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
         copy = found.get(search.object_id)

@@ -12,13 +12,13 @@ from __future__ import annotations
 from functools import partial
 
 from ftray.raylet.base.clients import Client
-from ftray.raylet.cluster.peers import Peer, PeerNodes
-from ftray.raylet.objects.pull_manager import PullManager
+from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.objects.mover import Purpose
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
+from ftray.wire.node_messages import CopiesFreed, TakeObjects
 from ftray.wire.pending import PendingRequests
-from ftray.wire.reactor import Link, Reactor
+from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import MoveResult, RemoteLocation, ResultMoved
 
 WAIT_MS = 1_000.0
@@ -29,20 +29,20 @@ REPORT_AFTER_MS = 1_000.0
 
 
 class ResultMoves:
+    """A `MovePolicy`."""
+
     def __init__(
         self,
         reactor: Reactor,
         node_id: bytes,
         peers: PeerNodes,
         store: StoreService,
-        pulls: PullManager,
         copies: RemoteCopies,
     ) -> None:
         self._reactor = reactor
         self._node_id = node_id
         self._peers = peers
         self._store = store
-        self._pulls = pulls
         self._copies = copies
         self._pending: PendingRequests[bool] = PendingRequests()
 
@@ -59,22 +59,19 @@ class ResultMoves:
         reachable = self._peers.reachable(node_id) is not None
         wait_ms = WAIT_MS + message.size / BYTES_PER_MS if reachable else 0.0
         timer = self._reactor.call_later(wait_ms, partial(self._pending.answer, node_id, number, False))
-        if reachable:  # The number is negated, which tells the answer from those for replicas and drains.
+        if reachable:
             place = RemoteLocation(self._node_id, message.size, message.owner, node_id)
-            self._peers.send(node_id, TakeObjects({message.object_id: place}, -number))
+            self._peers.send(node_id, TakeObjects({message.object_id: place}, Purpose.RESULT.value * number))
 
-    def on_take(self, link: Link, message: TakeObjects) -> None:
-        def on_fetched(object_id: bytes, error: str) -> None:
-            if error:
-                link.send(ObjectsTaken((), {object_id: error}, message.value))
-                return
-            link.send(ObjectsTaken((object_id,), {}, message.value))
-            self._reactor.call_later(REPORT_AFTER_MS, partial(self._report, object_id))
+    def admit(self, value_id: bytes, size: int, may_refuse: bool) -> str:
+        return ""
 
-        self._pulls.take_over(message.objects, on_fetched)
+    def on_fetched(self, from_node: bytes, value_id: bytes, error: str) -> None:
+        if not error:
+            self._reactor.call_later(REPORT_AFTER_MS, partial(self._report, value_id))
 
-    def _report(self, object_id: bytes) -> None:
-        self._copies.announce_primaries(b"", self._node_id, (object_id,))
+    def _report(self, value_id: bytes) -> None:
+        self._copies.announce_primaries(b"", self._node_id, (value_id,))
 
-    def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
-        self._pending.answer(peer.node_id, -message.value, bool(message.object_ids))
+    def on_answer(self, node_id: bytes, number: int, value_id: bytes, error: str) -> None:
+        self._pending.answer(node_id, abs(number), not error)

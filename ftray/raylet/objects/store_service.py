@@ -30,7 +30,7 @@ from msgspec.structs import astuple
 
 from ftray import system
 from ftray.config import Config
-from ftray.ids import short
+from ftray.ids import object_id_of, short
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
@@ -160,10 +160,10 @@ class StoreService:
                 log.warning("client %s: %s", short(owner), error)
         self._run_effects()
 
-    def discard(self, object_id: bytes) -> None:
-        """Frees a result in doubt, in its owner's place."""
-        self._store.free(object_id)
-        self._run_effects()
+    def with_other_values(self, value_ids: Iterable[bytes]) -> list[bytes]:
+        """These value ids, and those of all other attempts' values of the same objects that may be here."""
+        later = self.table.later_values
+        return list(dict.fromkeys(each for x in value_ids for each in (x, *later.all_of(object_id_of(x)))))
 
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
         """Frees those objects that are non-primary copies here."""
@@ -224,10 +224,7 @@ class StoreService:
         self._clients[client.worker_id] = client
         ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
         token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
-        object_ids = message.object_ids
-        if lost:  # A result in doubt does not stand in for a value that could not be fetched.
-            object_ids = tuple(b"" if x in lost and self.table.is_in_doubt(x) else x for x in object_ids)
-        self._store.pin(token, object_ids, client.worker_id, message.in_place)
+        self._store.pin(token, message.object_ids, client.worker_id, message.in_place)
         self._run_effects()
 
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
@@ -503,11 +500,6 @@ class StoreService:
         self._catch_up()
         return object_id in self.table
 
-    def has_copy(self, object_id: bytes, is_named: bool) -> bool:
-        """Works like `has`, but a result in doubt counts only for a request that names this node
-        (`unreported_results.py`)."""
-        return self.has(object_id) and (is_named or not self.table.is_in_doubt(object_id))
-
     @property
     def used_share(self) -> float:
         """The fraction of memory that evicting copies cannot free."""
@@ -543,7 +535,7 @@ class StoreService:
         return [
             {
                 **row._asdict(),
-                "object_id": row.object_id.hex(),
+                "object_id": object_id_of(row.object_id).hex(),
                 "owner": row.owner.hex(),
                 "creator": row.creator.hex(),
                 "pins": {client_id.hex(): count for client_id, count in row.pins.items()},

@@ -70,6 +70,8 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     """Whether the object's lineage was evicted for lack of space."""
     is_child: bool = False
     """Whether it is the handle object of a durable actor's child, which only a successor can end."""
+    identity: tuple[int, int] | None = None
+    """The attempt and the digest of a stored value."""
 
 
 class Arguments(msgspec.Struct, array_like=True):
@@ -217,6 +219,7 @@ class EscapeLog:
             record = ObjectRecord(_INLINE, entry.value)
         elif entry.state is IN_STORE:
             record = ObjectRecord(_IN_STORE, entry.value.node_id, (), entry.value.size, owner.copies_of(object_id))
+            record.identity = entry.value.attempt, entry.value.digest
         else:
             error = entry.value if entry.state is FAILED else self._errors.get(object_id)
             record = ObjectRecord() if error is None else ObjectRecord(_FAILED, owner.packed_error(error))
@@ -371,6 +374,7 @@ def read_records(
     for object_id, record in objects.items():
         if record.state == _IN_STORE and (record.copies or object_id.endswith(PUT_INDEX)):
             lineage.copies[object_id] = record.copies or 2, ()
+    lineage.identities = {x: record.identity for x, record in objects.items() if record.identity}
     lineage.evicted = tuple(task_id_of(x) for x, record in objects.items() if record.evicted)
     return _snapshot(objects, lineage, decoded.actors), lineage
 

@@ -28,6 +28,8 @@ from ftray.wire.task_messages import TaskOptions
 
 Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
 """The number of copies and their nodes, for each object that has several."""
+Identities = dict[bytes, tuple[int, int]]
+"""The attempt and the digest of each stored object's value."""
 
 
 class PackedClass(msgspec.Struct, array_like=True):
@@ -88,6 +90,7 @@ class PackedTask(msgspec.Struct, array_like=True):
     durable_caller: bytes = b""
     options: TaskOptions | None = None
     """The task's options; None in the data of earlier releases."""
+    digests: bytes = b""
 
 
 RECORD_FIELDS = (
@@ -123,6 +126,8 @@ class PackedLineage(msgspec.Struct, array_like=True):
     """Tasks that are missing for lack of space, which the errors of their results say."""
     pinned: tuple[bytes, ...] = ()
     """The objects that stay pinned. They are listed here because the fields of the snapshot are fixed."""
+    identities: Identities = {}
+    """The rest of the snapshot's locations, for the same reason."""
 
 
 def pack(
@@ -131,12 +136,14 @@ def pack(
     lost_nodes: Mapping[bytes, str],
     copies: Copies | None = None,
     pinned: tuple[bytes, ...] = (),
+    identities: Identities | None = None,
 ) -> bytes:
     """Serializes the lineage of an exiting owner. None of its tasks may be running."""
     packed = pack_tasks(lineage.tasks.values())
     packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
     packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
     packed.pinned = pinned
+    packed.identities = identities or {}
     return msgspec.msgpack.encode(packed)
 
 
@@ -176,6 +183,7 @@ def _pack_task(entry: LineageEntry) -> PackedTask:
         needs=entry.needs,
         held=tuple(sorted(entry.held)),
         yielded=entry.yielded,
+        digests=entry.digests,
         legacy_retry_exceptions=options.retry_exceptions or (),
         legacy_ahead_max=options.ahead_max,
         legacy_group=options.concurrency_group,
@@ -233,4 +241,4 @@ def make_tasks(
             **{name: getattr(each, name) for name in RECORD_FIELDS},
         )
         task.method, task.idempotency_key = split_key(each.method)
-        yield LineageEntry(each.task_id, task, each.size, each.needs, each.yielded, set(each.held))
+        yield LineageEntry(each.task_id, task, each.size, each.needs, each.yielded, set(each.held), each.digests)

@@ -131,12 +131,16 @@ def import_references(table: ReferenceTable, snapshot: TableSnapshot) -> None:
         table.hand_off(token, object_ids, receiver)
 
 
-def restore_objects(table: ReferenceTable, states: ObjectTable, snapshot: OwnerSnapshot) -> None:
+def restore_objects(
+    table: ReferenceTable, states: ObjectTable, snapshot: OwnerSnapshot, identities: Mapping[bytes, tuple[int, int]]
+) -> None:
     """Imports the references and their values."""
     import_references(table, snapshot.references)
     for object_id, (state, value) in snapshot.values.items():
         entry = table.entries[object_id]
         if state == FAILED.value:
             states.fail(object_id, entry, value)
+        elif state == IN_STORE.value:
+            states.resolve(object_id, entry, Location(*value, *identities.get(object_id, ())))
         else:
-            states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
+            states.resolve(object_id, entry, value)

@@ -86,6 +86,7 @@ class Escapes:
         self.is_final = False
         """The process is exiting, and its records no longer change."""
         self._warned = self._review_due = False
+        reconstruction.on_pending = self._on_pending
         raylet.router.register(RecordsHeld, self._on_held)
 
     @property
@@ -282,6 +283,13 @@ class Escapes:
             self._runtime.table.remove_submitted(retained)
             self._runtime.run_effects()
 
+    def _on_pending(self, object_id: bytes, is_withdrawn: bool) -> None:
+        """An object has lost its value. The next one is recorded before another process gets it."""
+        if object_id in self.recorded:
+            self.on_recorded(object_id, self._runtime.entries[object_id])
+            if is_withdrawn:
+                self._log.update(object_id)
+
     def ready(self, object_id: bytes, entry: Entry) -> None:
         """A recorded object has got its value."""
         self._record_value(object_id)
@@ -364,7 +372,7 @@ class Escapes:
         return count or 2 * self._is_irreplaceable(object_id)
 
     def _is_irreplaceable(self, object_id: bytes) -> bool:
-        is_cut = object_id in self._copies.kept and self._reconstruction.lineage.of(object_id) is None
+        is_cut = self._copies.of(object_id) is not None and self._reconstruction.lineage.of(object_id) is None
         is_in_durable_log = bool(self.keepers_of(self._runtime.entries[object_id]))  # A rerun might change it.
         return is_cut or is_in_durable_log or object_id in self._irreplaceable
 

@@ -28,7 +28,7 @@ from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.gcs.state.tables import ActorRecord
 from ftray.lineage.reconstruction import Reconstruction
-from ftray.ownership.objects import FAILED, IN_STORE, PENDING
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING, location_of
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import pin_name
 from ftray.succession.logic.escape_log import read_records
@@ -137,10 +137,12 @@ class OwnershipTransfer:
         self._runtime.reactor.flush_dirty()
         state = self._snapshot(callers, borrowers, actors)
         self._peers.leave()
+        locations = {x: found for x, entry in self._runtime.entries.items() if (found := location_of(entry))}
+        identities = {x: (found.attempt, found.digest) for x, found in locations.items()}
         self._escapes.stop()
         link.send(
             TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)),
-            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned),
+            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned, identities),
         )
 
     def _inherited_actors(self) -> InheritedActors:
@@ -225,7 +227,9 @@ class OwnershipTransfer:
             return FAILED.value, error_payload(error)
         if entry.state is FAILED and isinstance(entry.value, BaseException):
             return FAILED.value, error_payload(entry.value)
-        return entry.state.value, tuple(entry.value) if entry.state is IN_STORE else bytes(entry.value)
+        if entry.state is IN_STORE:
+            return IN_STORE.value, (entry.value.node_id, entry.value.size)
+        return entry.state.value, bytes(entry.value)
 
     def restore(self, message: BecomeSuccessor, payload: bytes) -> None:
         """Makes this new worker the successor of an exited or crashed process. Under the runtime's lock."""
@@ -234,7 +238,7 @@ class OwnershipTransfer:
         self._peers.absent = False
         self._peers.is_successor = True
         snapshot, lineage = _read(runtime.worker_id, message, payload)
-        restore_objects(runtime.table, runtime.states, snapshot)
+        restore_objects(runtime.table, runtime.states, snapshot, lineage.identities)
         for object_id in lineage.pinned:
             runtime.table.pin_forever(object_id)
         runtime.successor = Successor(

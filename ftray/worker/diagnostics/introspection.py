@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from ftray.ids import return_id, short_object
+from ftray.ids import object_id_of, return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.reference_audit import reasons
 from ftray.ownership.references import Entry
@@ -159,8 +159,8 @@ class Introspector:
                 }
             )
         self._objects.give_back()  # before the reply, or those would look like leaks
-        pinned = [object_id.hex() for object_id in self._objects.pins]
-        pinned += [object_id.hex() for ids in list(self._objects.asked.values()) for object_id in ids]
+        pinned = [object_id_of(x).hex() for x in self._objects.pins]
+        pinned += [object_id_of(x).hex() for ids in list(self._objects.asked.values()) for x in ids]
         # A retried task may have stored its results in an earlier attempt: they are known here, but not yet ready.
         expected = [
             return_id(task.task_id, index).hex()
@@ -175,7 +175,7 @@ class Introspector:
         """The pinned copies of a stored object that is owned here; else 0."""
         if entry.state is not IN_STORE or entry.owner is not None:
             return 0
-        kept = self._objects.copies.kept.get(object_id)
+        kept = self._objects.copies.of(object_id)
         return 1 if kept is None else len(kept.nodes)
 
     def _is_pending(self, object_id: bytes) -> bool:
@@ -206,7 +206,7 @@ class Introspector:
             return "USED_BY_PENDING_TASK"
         if entry.local:
             return "LOCAL_REFERENCE"
-        if entry.pinned or object_id in self._objects.pins:
+        if entry.pinned or self._runtime.states.value_id(object_id) in self._objects.pins:
             return "PINNED_IN_MEMORY"
         return "CAPTURED_IN_OBJECT" if entry.contained else "UNKNOWN_STATUS"
 

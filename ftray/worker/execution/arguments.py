@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Any
 
 from ftray import system
+from ftray.ids import value_id_of
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
@@ -55,7 +56,8 @@ class ArgumentLoader:
         node_id = self._runtime.node_id
         queued = list(islice(self._pending, AHEAD_MAX))  # in one step: other threads change the queue
         deps = [dep for link, push, _ in queued if link is not None for dep in push.deps[:AHEAD_MAX]]
-        return [dep.object_id for dep in deps if dep.value.kind == IN_STORE and dep.value.node_id == node_id]
+        here = [dep for dep in deps if dep.value.kind == IN_STORE and dep.value.node_id == node_id]
+        return [value_id_of(dep.object_id, dep.value.attempt) for dep in here]
 
     def load_call(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any], bool]:
         """The arguments of an actor call, and whether it holds references. For `wait`, see `load_with_refs`."""
@@ -124,7 +126,7 @@ class ArgumentLoader:
                 with runtime.lock:
                     runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                     objects.take_value(dep.object_id, value, b"")
-                    objects.claim_pin(dep.object_id, value.node_id, value.size)
+                    objects.claim_pin(dep.object_id, value)
                 stored.append((dep.position, dep.object_id))
                 continue
             if isinstance(dep.position, int):

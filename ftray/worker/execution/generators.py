@@ -31,10 +31,12 @@ from typing import Any
 
 from ftray import system
 from ftray.exceptions import UsageTypeError
-from ftray.serialization.codec import serialize
+from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.digests import digest_of, has_padding, sample_of
 from ftray.tasks.streams import Window, item_id
-from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
+from ftray.wire.messages import DYNAMIC, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
+from ftray.wire.values import UNCOMPARED
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.output_pauses import OutputPauses
@@ -59,11 +61,12 @@ BACKLOG_BYTES = 8 << 20
 
 yield_results: dict[str, Callable[[float], object]] = {}
 """By package: for its generators, makes the value of each `yield` from the seconds that storing the item took. In all
-other generators `yield` gives None."""
+other generators `yield` gives None. These packages yield such timings between their data, so their items are not
+compared with those of other attempts."""
 
 
 class GeneratorRun:
-    __slots__ = ("handed_off", "link", "message", "paused", "wake", "window")
+    __slots__ = ("handed_off", "is_compared", "link", "message", "paused", "wake", "window")
 
     def __init__(self, link: Link, message: Push, window: Window, paused: Container[bytes]) -> None:
         self.paused = paused
@@ -73,6 +76,7 @@ class GeneratorRun:
         self.wake: Callable[[], None] | None = None
         """Wakes the wait for window space. Safe to call repeatedly."""
         self.handed_off = False
+        self.is_compared = True
 
     @property
     def may_resume(self) -> bool:
@@ -124,6 +128,7 @@ class GeneratorRunner:
         run = self._begin(link, message)
         window = run.window
         make_result = _yield_result_for(iterator) if yield_results else None
+        run.is_compared = make_result is None
         yield_result = None
         try:
             while True:
@@ -306,22 +311,21 @@ class GeneratorRunner:
         refs = tuple(ref.wire() for ref in serialized.refs)
         if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
-            value = Value(INLINE, size, b"", refs)
+            yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
+            if refs or not run.is_compared:
+                yielded.value.digest = UNCOMPARED
+            elif serialized.buffers and has_padding(serialized):
+                yielded.value.digest = digest_of(serialized)
         else:
-            object_id = item_id(message.task_id, message.num_returns, index)
-            attempt = message.attempt if index >= message.kept else 0  # do not replace items the owner has
-            self._objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
             data = b""
-            value = Value(IN_STORE, size, runtime.node_id, refs)
+            yielded = self._store(run, index, serialized)
+            yielded.value.refs = refs
         if refs and runtime.escapes is not None:
             with runtime.lock:
                 rest = runtime.escapes.carry(refs, link.peer)
             if rest:
                 runtime.escapes.wait(rest)
-        yielded = TaskYield(message.task_id, message.attempt, index, value)
         reactor = self._receiver.reactor
-        if not data:
-            yielded.store_bytes, yielded.store_used = self._objects.store_report()
         window.yielded(size)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
@@ -351,6 +355,21 @@ class GeneratorRunner:
         if runtime.observer is not None:
             runtime.observer.on_item_sent(message)
         return flushes
+
+    def _store(self, run: GeneratorRun, index: int, serialized: Serialized) -> TaskYield:
+        """Writes an item to the store, and returns the message about it."""
+        message = run.message
+        owner = run.link.peer
+        config = self._runtime.config
+        object_id = item_id(message.task_id, message.num_returns, index)
+        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
+        yielded = TaskYield(message.task_id, message.attempt, index, value, *self._objects.store_report())
+        if run.is_compared and config.compare_attempts:
+            is_small = serialized.size <= config.inline_bytes_max  # Another attempt may send it inline.
+            yielded.sample = digest_of(serialized) if is_small else sample_of(serialized)
+            if self._objects.needs_digests(message, owner):
+                value.digest = digest_of(serialized)
+        return yielded
 
     def _on_channel_closed(self, link: Link) -> None:
         """Wakes the generators of a closed task channel, which have no reader. Under the channels' lock."""

@@ -14,8 +14,9 @@ from typing import Any
 
 from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
-from ftray.ids import return_id
+from ftray.ids import return_id, value_id_of
 from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.digests import digest_of
 from ftray.serialization.errors import readable, task_error_payload
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
@@ -47,6 +48,17 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
         for index, item in enumerate(results):
             serialize(item, f"return value {index}")
         raise
+
+
+def _add_digests(written: Any, values: list[Value], is_container: bool) -> None:
+    """Gives the last of `values` the digest of what was written for it. A container also has those of its slices."""
+    if not is_container:
+        values[-1].digest = digest_of(written)
+        return
+    for value, digest in zip(values, written.digests()):
+        if value.kind == SLICE:
+            value.digest = digest
+    values[-1].digest = abs(hash(tuple(value.digest for value in values)))
 
 
 def split_returns(result: Any, count: int) -> list[Any]:
@@ -157,19 +169,13 @@ class ResultWriter:
             else:
                 object_id = return_id(message.task_id, index)
                 try:
-                    self._objects.write(
-                        object_id,
-                        serialized,
-                        link.peer.worker_id,
-                        False,
-                        message.attempt,
-                        link.peer.node_id,
-                        first=not message.attempt,
-                    )
+                    values.append(self._objects.write_result(object_id, serialized, link.peer, message.attempt))
                 except BaseException:
                     self._abandon(message.task_id, values)
                     raise
-                values.append(Value(IN_STORE, serialized.size, runtime.node_id, refs))
+                values[-1].refs = refs
+                if self._objects.needs_digests(message, link.peer):
+                    _add_digests(serialized, values, is_container=index == count)
         if kept:
             with runtime.lock:
                 runtime.process_releases()
@@ -185,7 +191,8 @@ class ResultWriter:
         self._replies.send(link, message, reply, b"".join(parts), held)
 
     def _abandon(self, task_id: bytes, values: list[Value]) -> None:
-        if written := tuple(return_id(task_id, index) for index, each in enumerate(values) if each.kind == IN_STORE):
+        stored = [(index, each.attempt) for index, each in enumerate(values) if each.kind == IN_STORE]
+        if written := tuple(value_id_of(return_id(task_id, index), attempt) for index, attempt in stored):
             self._objects.abandon(written)
 
     def fail(self, link: Link, message: Push, error: BaseException, started: float, held: bool, name: str) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from ftray.serialization.codec import HUGE_BYTES, Serialized
-from ftray.store.containers import container_bytes, parts_of
+from ftray.serialization.digests import digest_of, has_padding
+from ftray.store.containers import checksums_in, container_bytes, parts_of
 from ftray.wire.task_messages import SLICED, SLICES_MIN
 
 TINY_BYTES = 256
@@ -25,6 +26,13 @@ class Container(Serialized):
     """The packed form of a container."""
 
     returns: Sequence[Serialized | None] = ()
+    first_part: bytes = b""
+    """The part with the table, once the container has been written."""
+
+    def digests(self) -> list[int]:
+        """The digest of each return. Most are the checksums that the table needs anyway."""
+        checksums = checksums_in(self.first_part or bytes(self.chunks()[0]))
+        return [digest_of(x) if x and has_padding(x) else checksum for x, checksum in zip(self.returns, checksums)]
 
     def _parts(self) -> Iterator[tuple[int, bytes]]:
         return parts_of((b"" if each is None else each.to_bytes() for each in self.returns), len(self.returns))
@@ -37,9 +45,11 @@ class Container(Serialized):
                 write_huge(offset, data)
             else:
                 target[offset : offset + len(data)] = data
+        self.first_part = data
 
     def chunks(self) -> list[bytes | memoryview]:
         *rest, first = (data for _, data in self._parts())
+        self.first_part = first
         return [first, *rest]
 
 

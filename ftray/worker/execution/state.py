@@ -78,6 +78,8 @@ class WorkerState:
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self.main_thread = system.get_ident()
+        self.payload = b""
+        """The payload of the running task, if that has reference arguments."""
         self.running: PushTask | None = None
         self.started: dict[bytes, float] = {}
         """The running tasks and calls, and their start by `perf_counter`."""

@@ -127,6 +127,7 @@ class TaskRunner:
             if message.deps or message.args_bytes:
                 if message.deps or payload.find(b"ftray") >= 0:  # `in` is slower: it first tries an integer.
                     held = True
+                    state.payload = payload
                     args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
                 else:
                     args, kwargs = deserialize_args(payload)
@@ -154,6 +155,8 @@ class TaskRunner:
         finally:
             current_task.reset(variable)
             context.progress = None  # It may be large, and caches keep the last context.
+            if held:
+                state.payload = b""
             del state.started[task_id]
             if observer is not None:
                 observer.on_task_ended(message)

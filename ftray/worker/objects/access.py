@@ -27,6 +27,7 @@ from ftray.exceptions import (
 )
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES, return_id, short_object
 from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.uses import Uses
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
@@ -35,7 +36,7 @@ from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.tasks.kept_results import KeptResults
 from ftray.wire import values as kinds
-from ftray.wire.messages import ObjectsLost, ResolveObjects, Value
+from ftray.wire.messages import ObjectsLost, PeerHello, PushActorTask, PushTask, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.objects.error_reports import ErrorReports
@@ -74,12 +75,15 @@ class LossHandler(Protocol):
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None: ...
 
+    def on_unused(self, object_id: bytes, value: Location) -> None: ...
+
 
 class ObjectAccess(StoreClient):
     """Implements `put`, `get` and `wait` over the reference table and the store."""
 
     recovery: LossHandler
     reconstruction: Reconstruction
+    uses: Uses
     kept: KeptResults
     on_result_stored: Callable[[bytes, int, bytes], None]
     describe: Callable[[bytes], str]
@@ -119,15 +123,14 @@ class ObjectAccess(StoreClient):
     def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
         """Records a received `Value`. If the object is unknown here, frees it in the store."""
         entry = self.runtime.entries.get(object_id)
-        if entry is None:
-            if value.kind == kinds.IN_STORE:
-                self.free_in_store(object_id, value.node_id)
-            return
-        if entry.state is not PENDING:
-            if entry.owner is None:
-                self.free_unwanted(object_id, value)
-            return
         states = self.runtime.states
+        if entry is None or entry.state is not PENDING:
+            if entry is None or entry.owner is None:
+                self.free_unwanted(object_id, value)
+            elif entry.state is IN_STORE and value.attempt > entry.value.attempt:  # Its owner has replaced the value.
+                states.mark_lost(object_id, entry)
+                states.resolve(object_id, entry, Location.of(value))
+            return
         if value.kind == kinds.INLINE:
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
@@ -135,20 +138,18 @@ class ObjectAccess(StoreClient):
                 self.on_result_stored(object_id, value.size, value.node_id)
                 if value.node_id != self.runtime.node_id:
                     self.recovery.enable()
-            states.resolve(object_id, entry, Location(value.node_id, value.size))
+                if value.attempt:
+                    self.reconstruction.moved.add(object_id)
+            states.resolve(object_id, entry, Location(value.node_id, value.size, value.attempt, value.digest))
         elif value.kind == kinds.ERROR:
             states.fail(object_id, entry, bytes(payload))
         else:
             states.fail(object_id, entry, ObjectFreedError(object_id.hex(), "its owner has freed it"))
 
     def free_unwanted(self, object_id: bytes, value: Value) -> None:
-        """Frees an unneeded value on its node, unless it is the recorded copy."""
+        """Frees a value of a reply that its object does not take."""
         if value.kind == kinds.IN_STORE:
-            location = self.runtime.states.location(object_id)
-            if location is not None and location.node_id == self.runtime.node_id != value.node_id:
-                self.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
-            elif location is None or location.node_id != value.node_id:
-                self.free_in_store(object_id, value.node_id)
+            self.recovery.on_unused(object_id, Location.of(value))
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """An object owned here has no references left."""
@@ -158,7 +159,7 @@ class ObjectAccess(StoreClient):
             self.freed_bytes += entry.value.size
         elif self.unread.held:
             self.unread.on_freed(entry)
-        if object_id in self.pins:  # in any state: it may have been lost since it was read
+        if object_id in self.pins or self._later_pins:  # in any state: it may have been lost since it was read
             self.unhold(object_id)
         if self.irreplaceable:
             self.irreplaceable.discard(object_id)
@@ -184,7 +185,7 @@ class ObjectAccess(StoreClient):
         stored: set[bytes] = set()
         for object_id in self.runtime.table.owner_died(owner):
             entry = self.runtime.entries[object_id]
-            if entry.state is IN_STORE and object_id not in self.pins:
+            if entry.state is IN_STORE and entry.value.value_id(object_id) not in self.pins:
                 self.runtime.states.mark_lost(object_id, entry)
                 stored.add(object_id)
             if entry.state is PENDING:
@@ -210,7 +211,14 @@ class ObjectAccess(StoreClient):
             object_id = return_id(task_id, index)
             entry = self.runtime.entries.get(object_id)
             if entry is None or not (entry.state is IN_STORE or self.reconstruction.is_lost(object_id)):
-                self.free_in_store(object_id)
+                self.free_everywhere(object_id)
+
+    def needs_digests(self, push: PushTask | PushActorTask, owner: PeerHello) -> bool:
+        """Whether the owner of a task that runs here may reconstruct its stored results, or is doing so."""
+        if not (self.reconstruction.enabled or owner.node_id != self.runtime.node_id):
+            return False
+        may_repeat = not isinstance(push, PushActorTask) or push.retriable or push.attempt > 0
+        return may_repeat and bool(self.runtime.config.compare_attempts)
 
     # --- lost objects ------------------------------------------------------------------------------------------------
 
@@ -467,6 +475,8 @@ class ObjectAccess(StoreClient):
         if entry is not None and entry.state is PENDING and timeout_s is None:
             self.wait_ready((ref,), None)
         if entry is not None and not runtime.released and not runtime.inside():
+            if (tracked := self.uses.tasks) and ref._id[:TASK_ID_BYTES] in tracked:
+                return self.get((ref,), timeout_s)[0]
             if entry.state is INLINE:
                 data = entry.value
                 if data[0] == PLAIN and b"ftray" not in data:
@@ -485,6 +495,26 @@ class ObjectAccess(StoreClient):
         if failed is not None:
             self.dismiss_errors(refs)  # The caller has asked for all, and can get only one.
             raise self.error_of(failed)
+        uses = self.uses
+        rollbacks = uses.rollbacks
+        values = self._load_all(refs, deadline)
+        while (uses.tasks or uses.rollbacks != rollbacks) and not self.mark_seen([x._id for x in refs], rollbacks):
+            rollbacks = uses.rollbacks
+            values.clear()
+            values = self._load_all(refs, deadline)
+        return values
+
+    def mark_seen(self, object_ids: Iterable[bytes], rollbacks: int) -> bool:
+        """Records that the program gets these values, which were read when `Uses.rollbacks` had this count. Returns
+        False instead if they may have been replaced since. Not under the lock."""
+        with self.runtime.lock:
+            if self.uses.rollbacks != rollbacks:
+                return False
+            self.uses.on_seen(object_ids)
+            return True
+
+    def _load_all(self, refs: Sequence[Any], deadline: float | None) -> list[Any]:
+        """The values of objects that were ready."""
         entries = self.runtime.entries
         values: list[Any] = []
         stored: list[int] = []

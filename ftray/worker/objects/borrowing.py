@@ -6,14 +6,16 @@ borrower's state until the borrower dies, regardless of links.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.errors import not_taken_over
 from ftray.ownership.objects import FAILED, INLINE, PENDING, location_of
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
+from ftray.tasks.records import TaskRecord
 from ftray.wire import messages as m
 from ftray.wire import values as kinds
 from ftray.wire.messages import Ref, Value
@@ -39,6 +41,8 @@ class Borrowing:
         self._table = runtime.table
         self._peers = peers
         self._objects = objects
+        self.tasks_at: Callable[[bytes], Iterable[TaskRecord]] = lambda worker_id: ()
+        """The tasks that this process has sent to a worker."""
         router = peers.router
         router.register_with_payload(m.ObjectResolved, self._on_resolved)
         router.register(m.BorrowersAdded, self._on_borrowers_added)
@@ -109,6 +113,8 @@ class Borrowing:
             self._runtime.successor.on_named(message.object_ids, False)
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
+        if self._objects.uses.tasks:
+            self._objects.uses.on_borrowed(known)
         answer = partial(link.send, m.BorrowersAdded(known, missing))
         escapes = self._runtime.escapes
         outlives_job = message.detached or link.peer.job_id != self._runtime.job_id
@@ -141,12 +147,40 @@ class Borrowing:
                 link.send(m.ObjectResolved(object_id, Value(kinds.ERROR, len(error))), error)
             elif entry is None:
                 link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
-            elif entry.state is PENDING:
-                reader = _Reader(partial(self._send_value, link))
-                reader.link = link
-                self._objects.add_waiter(object_id, entry, reader)
             else:
-                self._send_value(link, object_id, entry)
+                self._recover_if_unseen(object_id)
+                self._answer(link, bool(self._readers_at(link, object_id)), object_id, entry)
+
+    def _readers_at(self, link: Link, object_id: bytes) -> list[TaskRecord]:
+        """This owner's tasks for which a peer asks for an object, if the uses of that object matter."""
+        uses = self._objects.uses
+        if object_id[:TASK_ID_BYTES] not in uses.tasks:
+            return []
+        return uses.readers_among(object_id, self.tasks_at(link.peer.worker_id))
+
+    def _recover_if_unseen(self, object_id: bytes) -> None:
+        """A value counts as seen once its location is sent. So one that is known to be lost is not sent."""
+        missing = self._objects.reconstruction.stranded.get(object_id)
+        if missing is not None and object_id[:TASK_ID_BYTES] in self._objects.uses.tasks:
+            self._objects.recovery.on_unreadable(object_id, missing.location.node_id, missing.why)
+
+    def _answer(self, link: Link, is_for_task: bool, object_id: bytes, entry: Entry, may_store: bool = True) -> None:
+        if entry.state is PENDING:
+            reader = _Reader(partial(self._answer, link, is_for_task))
+            reader.link = link
+            self._objects.add_waiter(object_id, entry, reader)
+            return
+        if not link.peer.knows_value_ids and may_store and (at := location_of(entry)) is not None and at.attempt:
+            from ftray.worker.objects.legacy_readers import store_under_object_id  # Only upgrades need it.
+
+            answer = partial(self._answer, link, is_for_task, object_id, entry, may_store=False)
+            store_under_object_id(self._objects, object_id, entry, answer)
+            return
+        if readers := self._readers_at(link, object_id):
+            self._objects.uses.on_lent(object_id, readers)
+        elif not is_for_task and not link.closed:  # Else the attempt that has asked is over.
+            self._objects.uses.on_seen((object_id,))
+        self._send_value(link, object_id, entry)
 
     def _send_value(self, link: Link, object_id: bytes, entry: Entry) -> None:
         value, payload = value_of(entry)
@@ -164,7 +198,7 @@ def value_of(entry: Entry) -> tuple[Value, bytes]:
         data: Any = entry.value
         return Value(kinds.INLINE, len(data)), data
     if (location := location_of(entry)) is not None:
-        return Value(kinds.IN_STORE, location.size, location.node_id), b""
+        return Value(kinds.IN_STORE, location.size, location.node_id, (), location.attempt, location.digest), b""
     error: Any = entry.value
     if isinstance(error, BaseException):
         error = error_payload(error)

@@ -4,8 +4,8 @@ Role: shell, under the runtime's lock unless noted. The owner declares how many 
 places and restores them (`store/replication.py`). Readers still get one location, which follows the node's reports.
 
 Rules
-- Only a report on the latest declaration of an object counts: an earlier one may be about another attempt's value.
-- A free reaches all copies. So while the object is stored, the free of a duplicate is put off until the object's own.
+- Copies belong to one value of an object, and a free of that value reaches all of them.
+- Only a report on the latest declaration of a value counts.
 - A draining node hears that its copy has moved only when the number of copies is restored, or cannot be.
 - Small values have no copies here. They are in their owner's memory, and outlive it as its other references do.
 """
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from ftray.exceptions import CopiesUnavailableError
+from ftray.ids import LaterValues, object_id_of
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import Location
 from ftray.tasks.held_results import Holds
@@ -37,14 +38,12 @@ Done = Callable[[], None]
 
 
 class Kept:
-    """What the owner knows of one object's copies."""
+    """What the owner knows of one value's copies."""
 
-    __slots__ = ("count", "is_safe", "missing", "nodes", "origin", "request", "size", "timed_out", "waiters")
+    __slots__ = ("count", "is_safe", "missing", "nodes", "request", "size", "timed_out", "waiters")
 
     def __init__(self) -> None:
         self.count = self.size = self.request = 0
-        self.origin: tuple[bytes, int] | None = None
-        """The node and attempt that made the value, if that was a task of this process."""
         self.nodes: tuple[bytes, ...] = ()
         self.is_safe = False
         """One of them is stable."""
@@ -67,6 +66,8 @@ class ObjectCopies:
         self._raylet = raylet
         self._reconstruction = reconstruction
         self.kept: dict[bytes, Kept] = {}
+        """The declared copies, by value id."""
+        self.later_values = LaterValues()
         self.nodes = 0
         """At least so many nodes can take copies, as far as this process knows."""
         self.on_changed: Callable[[bytes], None] | None = None
@@ -81,6 +82,10 @@ class ObjectCopies:
     def is_supported(self) -> bool:
         """False in local mode."""
         return self._raylet.link is not None and self._raylet.registered.message is not None
+
+    def of(self, object_id: bytes) -> Kept | None:
+        """The copies of an object's current value, if any are declared."""
+        return self.kept.get(self._runtime.states.value_id(object_id))
 
     def count_nodes(self) -> int:
         """Asks the raylet for `nodes`. Not under the lock."""
@@ -107,39 +112,28 @@ class ObjectCopies:
                 "node, or ask for fewer copies"
             )
 
-    def keep_result(self, object_id: bytes, count: int, location: Location, attempt: int, done: Done | None) -> None:
-        """An attempt has stored a value, which replaces any that the object had."""
-        kept = self._declare(object_id, count, location.size, (location.node_id,), done, attempt=attempt)
-        kept.origin = (location.node_id, attempt)
+    def keep_result(self, object_id: bytes, count: int, location: Location, done: Done | None) -> None:
+        """Declares the copies of a value that an attempt has just stored."""
+        kept = self._declare(location.value_id(object_id), count, location.size, (location.node_id,), done, is_new=True)
         kept.nodes = (location.node_id,)
         kept.is_safe = False
 
-    def protect(self, object_id: bytes, attempt: int, done: Done) -> None:
-        """Gives a task's result a copy on a stable node. `attempt` is the last of that task."""
+    def protect(self, object_id: bytes, done: Done) -> None:
+        """Gives a task's result a copy on a stable node."""
         location = self._runtime.states.location(object_id)
-        kept = self.kept.get(object_id)
+        kept = self.of(object_id)
         if location is not None and (kept is None or (kept.count == 1 and location.node_id not in kept.nodes)):
-            self.keep_result(object_id, 1, location, attempt, done)
-            self.kept[object_id].origin = None  # An earlier attempt may have made the value.
+            self.keep_result(object_id, 1, location, done)
         elif kept is not None and kept.waiters:
             kept.waiters.append(done)
         else:
             done()
 
-    def is_stale(self, object_id: bytes, node_id: bytes, attempt: int) -> bool:
-        """Whether what an attempt has stored on a node is known to be none of an object's copies."""
-        kept = self.kept.get(object_id)
-        location = self._runtime.states.location(object_id)
-        if kept is None or kept.origin is None or location is None:
-            return False
-        return attempt != kept.origin[1] and node_id not in (location.node_id, *kept.nodes)
-
-    def on_delivered(self, object_id: bytes, count: int, value: Location, attempt: int) -> None:
+    def on_delivered(self, object_id: bytes, count: int, value: Location) -> None:
         """The owner has handled a task's value. It may have taken one that it was not expected to."""
         if self._runtime.states.location(object_id) == value:
-            kept = self.kept.get(object_id)
-            if kept is None or kept.origin != (value.node_id, attempt):
-                self.keep_result(object_id, count, value, attempt, None)
+            if (kept := self.of(object_id)) is None:
+                self.keep_result(object_id, count, value, None)
             else:
                 self._follow(object_id, kept)
 
@@ -148,19 +142,20 @@ class ObjectCopies:
         holds = Holds(done)
         for object_id in object_ids if self.is_supported else ():
             location = self._runtime.states.location(object_id)
-            kept = self.kept.get(object_id)
+            kept = self.of(object_id)
             if location is None or self._runtime.entries[object_id].owner is not None:
                 continue
             if kept is None or kept.count < 2:
                 settled = partial(self._on_spare_settled, object_id, holds.add())
-                self._declare(object_id, 2, location.size, (location.node_id,), settled, SPARE_WAIT_MS)
+                value_id = location.value_id(object_id)
+                self._declare(value_id, 2, location.size, (location.node_id,), settled, SPARE_WAIT_MS)
             elif kept.waiters:
                 kept.waiters.append(holds.add())
         holds.release()
 
     def _on_spare_settled(self, object_id: bytes, done: Done) -> None:
         """Warns once if the wait has timed out. In a cluster without another node, the wait ends at once."""
-        kept = self.kept.get(object_id)
+        kept = self.of(object_id)
         if kept is not None and kept.timed_out and not self._warned_of_spares:
             self._warned_of_spares = True
             log.warning(
@@ -175,43 +170,46 @@ class ObjectCopies:
 
     def state_of(self, object_id: bytes) -> tuple[int, tuple[bytes, ...]] | None:
         """The number of copies that an object needs, and their last known nodes: the arguments of `adopt`."""
-        kept = self.kept.get(object_id)
+        kept = self.of(object_id)
         return None if kept is None else (kept.count, kept.nodes)
 
     def states(self) -> dict[bytes, tuple[int, tuple[bytes, ...]]]:
         """`state_of` for all objects that have one."""
-        return {object_id: (kept.count, kept.nodes) for object_id, kept in self.kept.items()}
+        return {x: state for x in map(object_id_of, self.kept) if (state := self.state_of(x)) is not None}
 
     def adopt(self, object_id: bytes, count: int, nodes: Sequence[bytes]) -> None:
         """A successor takes over a stored object. Its location and `nodes` may be out of date."""
         location = self._runtime.states.location(object_id)
         if location is not None and self.is_supported:
-            self._declare(object_id, count, location.size, (location.node_id, *nodes), None, verify=True)
+            value_id = location.value_id(object_id)
+            self._declare(value_id, count, location.size, (location.node_id, *nodes), None, verify=True)
 
     def verify(self, object_id: bytes) -> None:
         """A copy may be gone although its node lives, or recovery has found another."""
-        if (kept := self.kept.get(object_id)) is not None:
+        if (kept := self.of(object_id)) is not None:
             self.adopt(object_id, kept.count, ())
 
     def _declare(
         self,
-        object_id: bytes,
+        value_id: bytes,
         count: int,
         size: int,
         nodes: tuple[bytes, ...],
         done: Done | None,
         wait_ms: float = WAIT_MS,
-        attempt: int | None = None,
+        is_new: bool = False,
         verify: bool = False,
         drained_from: bytes = b"",
     ) -> Kept:
-        kept = self.kept.get(object_id) or self.kept.setdefault(object_id, Kept())
+        kept = self.kept.get(value_id) or self.kept.setdefault(value_id, Kept())
+        self.later_values.add(value_id)
         kept.count, kept.size, kept.request = max(count, kept.count), size, next(self._requests)
         if done is not None:
-            kept.waiters.insert(0, done)  # of two racing attempts the later one has the copies, and so must win
-        self._send_frees()  # first: one may be for an earlier value of this object
+            kept.waiters.append(done)
+        self._send_frees()  # first: one may be for all earlier values of this object
+        attempt = 0 if is_new else None
         self._raylet.send(
-            KeepCopies(kept.request, object_id, size, kept.count, nodes, wait_ms, attempt, verify, drained_from)
+            KeepCopies(kept.request, value_id, size, kept.count, nodes, wait_ms, attempt, verify, drained_from)
         )
         return kept
 
@@ -222,15 +220,17 @@ class ObjectCopies:
         if kept is None or kept.request != message.request:
             return
         before, kept.nodes, kept.is_safe = kept.nodes, message.nodes, message.is_safe
-        self._follow(message.object_id, kept)
+        object_id = object_id_of(message.object_id)
+        if self.of(object_id) is kept:
+            self._follow(object_id, kept)
         if self.on_changed is not None and kept.nodes != before:
-            self.on_changed(message.object_id)
+            self.on_changed(object_id)
         if message.settled and kept.waiters:
             kept.missing = message.missing
             kept.timed_out = message.timed_out
             _wake(kept)
         if kept.is_safe and self.on_safe is not None:
-            self.on_safe(message.object_id)
+            self.on_safe(object_id)
         self._runtime.flush()
 
     def _follow(self, object_id: bytes, kept: Kept) -> None:
@@ -244,26 +244,23 @@ class ObjectCopies:
             recovery.moved.add(object_id)
 
     def on_moved(self, message: ObjectsMoved, accept: Callable[[ObjectsMoved], None]) -> None:
-        """Passes on a drain's message: for each object with several copies, once their number is restored."""
+        """Passes on a drain's message: for each value with several copies, once their number is restored."""
         others = []
-        for object_id in message.object_ids:
-            if message.from_node and (kept := self.kept.get(object_id)) is not None:
-                done = partial(accept, ObjectsMoved(message.from_node, message.to_node, (object_id,)))
-                self._declare(object_id, 0, kept.size, (message.to_node,), done, drained_from=message.from_node)
+        for value_id in message.object_ids:
+            if message.from_node and (kept := self.kept.get(value_id)) is not None:
+                done = partial(accept, ObjectsMoved(message.from_node, message.to_node, (value_id,)))
+                self._declare(value_id, 0, kept.size, (message.to_node,), done, drained_from=message.from_node)
             else:
-                others.append(object_id)
+                others.append(value_id)
         if others:
             accept(ObjectsMoved(message.from_node, message.to_node, tuple(others)))
 
-    def may_free(self, object_id: bytes) -> bool:
-        """Whether to free the value of an object in `kept` now. If so, it has no copies any more."""
-        if self._runtime.states.location(object_id) is not None:
-            self._reconstruction.moved.add(object_id)
-            return False
-        kept = self.kept.pop(object_id)
+    def forget(self, value_id: bytes) -> None:
+        """A value in `kept` is being freed."""
+        kept = self.kept.pop(value_id)
+        self.later_values.discard(value_id)
         if kept.waiters:
             self._runtime.reactor.call_later(0, partial(self._wake_and_flush, kept))
-        return True
 
     def _wake_and_flush(self, kept: Kept) -> None:
         _wake(kept)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.backoff import Backoff
 from ftray.exceptions import LocalRayletDiedError, ObjectFetchTimedOutError
+from ftray.ids import object_id_of
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects, RemoteLocation
 from ftray.worker.objects.access import ObjectAccess
@@ -91,7 +92,7 @@ class Prefetch:
                 continue
             place = self._objects.locate(entry)
             for node_id in sorted(self._missing.get(object_id, ())):
-                by_node.setdefault(node_id, {})[object_id] = place
+                by_node.setdefault(node_id, {})[entry.value.value_id(object_id)] = place
         for node_id, objects in by_node.items():
             make = partial(PrefetchObjects, objects=objects, node_id=node_id)
             self._raylet.request(make, partial(self._on_reply, node_id, objects))
@@ -101,12 +102,12 @@ class Prefetch:
         if not isinstance(message, ObjectsPrefetched):
             self._end(LocalRayletDiedError(self._runtime.close_reason))
             return
-        for object_id in asked:
-            if object_id not in message.lost:
-                self._mark_fetched(object_id, {node_id})
-        for object_id, why in message.lost.items():
-            if object_id in self._missing:
-                self._on_fetch_failed(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
+        for value_id in asked:
+            if value_id not in message.lost:
+                self._mark_fetched(object_id_of(value_id), {node_id})
+        for value_id, why in message.lost.items():
+            if (object_id := object_id_of(value_id)) in self._missing:
+                self._on_fetch_failed(object_id, node_id, asked[value_id], why, value_id in message.unreachable)
 
     def _on_fetch_failed(
         self, object_id: bytes, node_id: bytes, place: RemoteLocation, why: str, unreachable: bool

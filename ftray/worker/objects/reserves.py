@@ -31,13 +31,11 @@ LOAN_OBJECTS_MIN: Final = 2
 class Pin:
     """An object of the arena that this process may read."""
 
-    __slots__ = ("held", "offset", "size", "source", "views")
+    __slots__ = ("held", "offset", "size", "views")
 
-    def __init__(self, offset: int, size: int, source: bytes = b"") -> None:
+    def __init__(self, offset: int, size: int) -> None:
         self.offset = offset
         self.size = size
-        self.source = source
-        """The node that had the primary copy. Empty if the owner may have chosen another attempt's value."""
         self.views = 0
         self.held = True
         """The entry holds the pin, even without views."""
@@ -77,11 +75,11 @@ class IdlePins:
             self._others.append(object_id)
         self._ahead[object_id] = pin
 
-    def claim(self, object_id: bytes, node_id: bytes, size: int) -> Pin | None:
-        """The pin of an object, if its owner says that it is on that node and has that size."""
+    def claim(self, object_id: bytes, size: int) -> Pin | None:
+        """The pin of a value, if it has the size that its owner states."""
         table = self._ahead if object_id in self._ahead else self._released
         pin = table.get(object_id)
-        if pin is None or pin.source != node_id or pin.size != size:
+        if pin is None or pin.size != size:
             return None
         del table[object_id]
         if table is self._released:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError
+from ftray.ids import OBJECT_ID_BYTES, object_id_of
 from ftray.ownership.objects import FAILED, location_of
 from ftray.serialization.pointers import Slice
 from ftray.store.containers import read_pinned
@@ -72,6 +73,7 @@ class SliceRead:
         return [self._found[container_id, index] for container_id, index, _ in self._slices]
 
     def _missing_by_node(self) -> dict[bytes, list[Slice]]:
+        """The slices that have not been read, each with the id of its container's current value."""
         entries = self._runtime.entries
         by_node = dict[bytes, list[Slice]]()
         for each in self._slices:
@@ -79,7 +81,8 @@ class SliceRead:
                 continue
             entry = entries[each.container_id]
             if (location := location_of(entry)) is not None:
-                by_node.setdefault(location.node_id, []).append(each)
+                named = each._replace(container_id=location.value_id(each.container_id)) if location.attempt else each
+                by_node.setdefault(location.node_id, []).append(named)
             elif entry.state is FAILED:
                 raise self._objects.error_of(entry)
             else:
@@ -124,10 +127,12 @@ class SliceRead:
             self._keep(wanted, [bytes(data[start : (start := start + size)]) for size in reply.sizes])
 
     def _keep(self, wanted: Wanted, slices: list[bytes]) -> None:
-        self._found.update(zip(((x, index) for x, indexes in wanted.items() for index in indexes), slices, strict=True))
+        keys = ((x[:OBJECT_ID_BYTES], index) for x, indexes in wanted.items() for index in indexes)
+        self._found.update(zip(keys, slices, strict=True))
 
     def _on_lost(self, lost: dict[bytes, str], code: int) -> None:
-        for object_id, why in lost.items():
+        for value_id, why in lost.items():
+            object_id = object_id_of(value_id)
             error = ObjectLostError(object_id.hex(), why, node_id=self._runtime.node_id.hex())
             if code == m.NO_SLICE:
                 raise error

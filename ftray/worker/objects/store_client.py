@@ -8,6 +8,8 @@ the entry and the last zero-copy view are gone (`arena.read_view` reports that),
 there is no view (`on_store_pressure`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object
 that does not fit in memory is written to a file, and read from there into private memory.
 
+Readers name objects. Each read takes an object's location once, and from there on uses the id of that value.
+
 Rejected: a pin per view (two messages per `get`); copying on `get` (20 ms for an 80 MB array); no pin without a view (a
 message per `put`, and a request per `get` of an object put here).
 """
@@ -21,7 +23,8 @@ from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
-from ftray.ownership.objects import Location, location_of
+from ftray.ids import OBJECT_ID_BYTES, LaterValues, object_id_of, value_id_of
+from ftray.ownership.objects import Location
 from ftray.serialization.codec import Serialized
 from ftray.store.ledger import LEDGER_BYTES, Ledger
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
@@ -33,6 +36,7 @@ from ftray.wire.store_messages import (
     EXISTS,
     IN_FILE,
     REFUSED,
+    UNREACHABLE,
     LoanTerms,
     RemoteLocation,
     ResultsAbandoned,
@@ -98,6 +102,8 @@ class StoreClient:
         self.arena: Arena | None = None
         self._idle_bytes_max = self._freed_bytes_max = 0
         self.pins: dict[bytes, Pin] = {}
+        """The pins by value id."""
+        self._later_pins = LaterValues()
         self.freeing: list[bytes] = []
         self._freeing_at: dict[int, bytes] = {}
         """Position in `freeing` -> the object's node, if remote."""
@@ -127,11 +133,16 @@ class StoreClient:
         self._idle_bytes_max = min(IDLE_BYTES_MAX, share)
         self._freed_bytes_max = min(FREED_BYTES_MAX, share)
 
-    def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE, final: bool = False) -> None:
-        """Frees the value of an object owned here. Without a node, it may be on any node, or none. `final`: the id
-        will not be used again, so a small value on this node may wait for a batch."""
-        if object_id in self.copies.kept and not self.copies.may_free(object_id):
-            return
+    def free_everywhere(self, object_id: bytes) -> None:
+        """Frees all values of an object owned here, which may be on any node, or on none."""
+        for value_id in self.copies.later_values.all_of(object_id):
+            self.free_in_store(value_id, EVERYWHERE)
+
+    def free_in_store(self, value_id: bytes, node_id: bytes, final: bool = False) -> None:
+        """Frees one value of an object owned here, with its copies. `final`: the id will not be used again, so a small
+        value on this node may wait for a batch."""
+        if value_id in self.copies.kept:
+            self.copies.forget(value_id)
         if final and node_id == self.runtime.node_id and self.freed_bytes <= self._freed_bytes_max:
             self._expire_soon()
         elif not self._frees_due:
@@ -139,14 +150,7 @@ class StoreClient:
             self.runtime.reactor.call_later(0, self.send_frees)
         if node_id != self.runtime.node_id:
             self._freeing_at[len(self.freeing)] = node_id
-        self.freeing.append(object_id)
-
-    def free_attempt(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
-        """Frees the values that one attempt stored on a node. Other attempts' values stay."""
-        nodes = {} if node_id == self.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
-        self._raylet.send(m.FreeObjects(object_ids, nodes, attempt))
-        for object_id in object_ids:
-            self.copies.verify(object_id)
+        self.freeing.append(value_id)
 
     def send_frees(self) -> None:
         self._frees_due = False
@@ -160,11 +164,13 @@ class StoreClient:
     # --- pins --------------------------------------------------------------------------------------------------------
 
     def unhold(self, object_id: bytes) -> None:
-        pin = self.pins.get(object_id)
-        if pin is not None:
-            pin.held = False
-            if pin.views == 0:
-                self._release(object_id)
+        """The object's entry no longer holds the pins of its values."""
+        for value_id in (object_id, *self._later_pins.pop(object_id, ())) if self._later_pins else (object_id,):
+            pin = self.pins.get(value_id)
+            if pin is not None:
+                pin.held = False
+                if pin.views == 0:
+                    self._release(value_id)
 
     def _release(self, object_id: bytes) -> None:
         self._release_soon(object_id, self.pins.pop(object_id))
@@ -206,11 +212,14 @@ class StoreClient:
         self._send_releases(ahead_too=True, end_loan=True)
         self.send_frees()
 
-    def claim_pin(self, object_id: bytes, node_id: bytes, size: int) -> None:
-        """Reuses an idle pin for an argument that has an entry, and is stored on that node. Under the lock."""
-        if object_id not in self.pins and (pin := self.idle_pins.claim(object_id, node_id, size)) is not None:
+    def claim_pin(self, object_id: bytes, value: m.Value) -> None:
+        """Reuses an idle pin for a stored argument that has an entry. Under the lock."""
+        value_id = value_id_of(object_id, value.attempt) if value.attempt else object_id
+        if value_id not in self.pins and (pin := self.idle_pins.claim(value_id, value.size)) is not None:
             pin.held = True
-            self.pins[object_id] = pin
+            self.pins[value_id] = pin
+            if value.attempt:
+                self._later_pins.add(value_id)
 
     def drop_views(self) -> None:
         """Processes the dead views that finalisers have queued, under the lock."""
@@ -241,6 +250,20 @@ class StoreClient:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
+    def write_result(
+        self, object_id: bytes, serialized: Serialized, owner: m.PeerHello, attempt: int, replaces: bool = True
+    ) -> m.Value:
+        """Stores what an attempt has returned or yielded. Raises as `write` does.
+
+        For an owner of the previous release all attempts share one id. Then the value `replaces` an earlier one or not.
+        """
+        if attempt and not owner.knows_value_ids:
+            self.write(object_id, serialized, owner.worker_id, False, attempt if replaces else 0, owner.node_id)
+            return m.Value(m.IN_STORE, serialized.size, self.runtime.node_id)
+        value_id = value_id_of(object_id, attempt) if attempt else object_id
+        self.write(value_id, serialized, owner.worker_id, False, 0, owner.node_id, first=not attempt)
+        return m.Value(m.IN_STORE, serialized.size, self.runtime.node_id, (), attempt)
+
     def write(
         self,
         object_id: bytes,
@@ -253,7 +276,7 @@ class StoreClient:
     ) -> None:
         """Creates, writes and seals an object in this node's store.
 
-        `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
+        `keep`: this process keeps its pin. `attempt`: as in `CreateObject`. `owner_node`: the owner's node, if
         remote. `first`: no value with this id was made before. Raises ObjectStoreFullError or OutOfDiskError if there
         is no space.
         """
@@ -299,7 +322,7 @@ class StoreClient:
             raise
         with runtime.lock:
             self._raylet.send(m.SealObject(object_id))
-            self._on_written(object_id, Pin(created.offset, size, runtime.node_id if first else b""), keep)
+            self._on_written(object_id, Pin(created.offset, size), keep)
             runtime.reactor.flush_dirty()
 
     def store_report(self) -> tuple[int, float]:
@@ -316,7 +339,7 @@ class StoreClient:
             self._copy(serialized, offset, offset + size // 2 >= loan.fresh_from)
             with runtime.lock:
                 loan.record(size, object_id, owner, owner_node)
-                self._on_written(object_id, Pin(offset, size, runtime.node_id), keep)
+                self._on_written(object_id, Pin(offset, size), keep)
         finally:
             self._loan_in_use = False
 
@@ -335,7 +358,7 @@ class StoreClient:
 
     def _on_written(self, object_id: bytes, pin: Pin, keep: bool) -> None:
         if self.runtime.observer is not None:
-            self.runtime.observer.on_object_stored(object_id)
+            self.runtime.observer.on_object_stored(object_id_of(object_id))
         if keep:
             self.pins[object_id] = pin
         else:
@@ -383,7 +406,7 @@ class StoreClient:
             raise
         with runtime.lock:
             if runtime.observer is not None:
-                runtime.observer.on_object_stored(object_id)
+                runtime.observer.on_object_stored(object_id_of(object_id))
             self._raylet.send(m.SealObject(object_id, checksum))
             self._raylet.send(m.ReleaseObjects((object_id,)))
             runtime.reactor.flush_dirty()
@@ -404,19 +427,19 @@ class StoreClient:
         self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
     ) -> list[memoryview]:
         """Read-only views of stored objects. Not under the lock. Raises UnreadableError."""
-        pins, files = self.pin_now(object_ids, timeout_s, arguments)
+        value_ids, elsewhere = self._values_of(object_ids)
+        pins, files = self._pin_now(value_ids, elsewhere, timeout_s, arguments)
         copies: dict[bytes, memoryview] = {}
         if files:
             runtime = self.runtime
             try:
-                for object_id, (path, checksum, size) in files.items():
-                    copies[object_id] = _read_copy(object_id, path, checksum, size, runtime.node_id)
+                for value_id, (path, checksum, size) in files.items():
+                    copies[value_id] = _read_copy(object_id_of(value_id), path, checksum, size, runtime.node_id)
             except BaseException as error:
                 with runtime.lock:
-                    self._unview(object_ids, pins)
+                    self._unview(value_ids, pins)
                     if isinstance(error, UnreadableError) and error.damaged:
-                        for object_id, why in error.why.items():
-                            self._raylet.send(m.FileDamaged(object_id, why))
+                        self._raylet.send(m.FileDamaged(value_id, error.why[object_id_of(value_id)]))
                     runtime.reactor.flush_dirty()
                 raise
             finally:
@@ -426,18 +449,36 @@ class StoreClient:
         if (on_read := self.on_read) is not None:
             on_read(object_ids)
         return [
-            self.open_view(object_id, pin) if pin is not None else copies[object_id]
-            for object_id, pin in zip(object_ids, pins, strict=True)
+            self.open_view(value_id, pin) if pin is not None else copies[value_id]
+            for value_id, pin in zip(value_ids, pins, strict=True)
         ]
 
+    def _values_of(self, object_ids: list[bytes]) -> tuple[list[bytes], dict[bytes, tuple[Entry, Location]]]:
+        """The ids of the objects' current values, and where the remote ones are. Raises UnreadableError."""
+        runtime = self.runtime
+        value_ids = []
+        elsewhere = {}
+        for object_id in object_ids:
+            entry = runtime.entries.get(object_id)
+            if entry is None or type(location := entry.value) is not Location:
+                raise _unlocated(object_id)
+            value_ids.append(location.value_id(object_id) if location.attempt else object_id)
+            if location.node_id != runtime.node_id:
+                elsewhere[value_ids[-1]] = entry, location
+        return value_ids, elsewhere
+
     def view_if_pinned(self, object_id: bytes) -> memoryview | None:
-        """A read-only view of an object that needs no request. Not under the lock."""
+        """A read-only view of a put that needs no request. Not under the lock."""
         with self.runtime.lock:
             pin = self._view(object_id)
         return None if pin is None else self.open_view(object_id, pin)
 
-    def pin_now(
-        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
+    def _pin_now(
+        self,
+        value_ids: list[bytes],
+        remote: dict[bytes, tuple[Entry, Location]],
+        timeout_s: float | None,
+        arguments: bool,
     ) -> tuple[list[Pin | None], dict[bytes, tuple[str, int, int]]]:
         """Pins objects for reading; each pin has one view counted that the caller must open.
 
@@ -447,15 +488,15 @@ class StoreClient:
         runtime = self.runtime
         files: dict[bytes, tuple[str, int, int]] = {}
         with runtime.lock:
-            found = [self._view(object_id) for object_id in object_ids]
+            found = [self._view(value_id) for value_id in value_ids]
             if None not in found:
                 return found, files
             self._send_releases()
             ahead = (
                 tuple(x for x in self.upcoming() if x not in self.pins and x not in self.idle_pins) if arguments else ()
             )
-        wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
-        elsewhere = self._remote_locations(wanted)
+        wanted = tuple(dict.fromkeys(x for x, pin in zip(value_ids, found, strict=True) if pin is None))
+        elsewhere = {index: self.locate(*remote[x]) for index, x in enumerate(wanted) if x in remote} if remote else {}
         self.asked[id(wanted)] = wanted
         try:
             answer: m.ObjectsPinned = self._raylet.ask(
@@ -463,7 +504,7 @@ class StoreClient:
             )
         except BaseException as error:
             with runtime.lock:
-                self._unview(object_ids, found)
+                self._unview(value_ids, found)
             if isinstance(error, GetTimeoutError):
                 raise GetTimeoutError(
                     f"{len(wanted)} of the objects are ready, but could not be read within {timeout_s:.3g} s: they "
@@ -475,27 +516,27 @@ class StoreClient:
             del self.asked[id(wanted)]
         with runtime.lock:
             lost: UnreadableError | None = None
-            for object_id, (offset, size) in answer.ahead.items():
-                self.idle_pins.add_ahead(object_id, Pin(offset, size, runtime.node_id))
+            for value_id, (offset, size) in answer.ahead.items():
+                self.idle_pins.add_ahead(value_id, Pin(offset, size))
                 self._expire_soon()
-            for index, (object_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
-                if offset >= 0 and object_id not in self.pins:
-                    source = elsewhere[index].node_id if index in elsewhere else runtime.node_id
-                    self.pins[object_id] = Pin(offset, size, source)
+            for index, (value_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
+                if offset >= 0 and value_id not in self.pins:
+                    self.pins[value_id] = Pin(offset, size)
                 elif offset >= 0:
-                    self._raylet.send(m.ReleaseObjects((object_id,)))  # another thread was faster
+                    self._raylet.send(m.ReleaseObjects((value_id,)))  # another thread was faster
                 elif offset == -2:
-                    files[object_id] = *answer.files[index], size
+                    files[value_id] = *answer.files[index], size
                 else:
+                    object_id = object_id_of(value_id)
                     why = answer.lost.get(index, "")
                     lost = lost or UnreadableError(self._lost(object_id, why))
                     lost.why[object_id] = why or "it is not there any more"
                     if index in answer.codes:
                         lost.codes[object_id] = answer.codes[index]
             for index, pin in enumerate(found):
-                found[index] = pin or self._view(object_ids[index])
+                found[index] = pin or self._view(value_ids[index])
             if lost is not None:
-                self._unview(object_ids, found)
+                self._unview(value_ids, found)
                 if files:
                     self._raylet.send(m.ReleaseObjects(tuple(files)))
             runtime.reactor.flush_dirty()
@@ -506,21 +547,10 @@ class StoreClient:
                 del lost  # a cycle would keep this frame, and the retrying caller's views, until a GC
         return found, files
 
-    def _remote_locations(self, wanted: tuple[bytes, ...]) -> dict[int, RemoteLocation]:
-        """The locations of the objects on other nodes, by position."""
-        runtime = self.runtime
-        found = {}
-        for position, object_id in enumerate(wanted):
-            entry = runtime.entries.get(object_id)
-            location = location_of(entry)
-            if entry is not None and location is not None and location.node_id != runtime.node_id:
-                found[position] = self.locate(entry, location)
-        return found
-
     def locate(self, entry: Entry, location: Location | None = None) -> RemoteLocation:
         """A stored object's location and owner. A caller without the lock passes the `location` it has read."""
         runtime = self.runtime
-        node_id, size = location or entry.value
+        node_id, size, _, _ = location or entry.value
         if entry.owner is None:
             return RemoteLocation(node_id, size, runtime.worker_id, runtime.node_id)
         return RemoteLocation(node_id, size, entry.owner, parse_process_endpoint(entry.owner_endpoint).node_id)
@@ -534,12 +564,14 @@ class StoreClient:
         why = why or "it is not in this node's store any more"
         return ObjectLostError(object_id.hex(), why, node_id=self.runtime.node_id.hex())
 
-    def _view(self, object_id: bytes) -> Pin | None:
-        """Counts a view of an already pinned object, under the lock."""
-        pin = self.pins.get(object_id)
+    def _view(self, value_id: bytes) -> Pin | None:
+        """Counts a view of an already pinned value, under the lock."""
+        pin = self.pins.get(value_id)
         if pin is not None:
             pin.views += 1
-            pin.held = object_id in self.runtime.entries
+            pin.held = value_id[:OBJECT_ID_BYTES] in self.runtime.entries
+            if pin.held and len(value_id) > OBJECT_ID_BYTES:
+                self._later_pins.add(value_id)
         return pin
 
     def _unview(self, object_ids: list[bytes], pins: list[Pin | None]) -> None:
@@ -556,6 +588,15 @@ def raise_if_full(code: int, text: str) -> None:
         raise OutOfDiskError(text) from None
     if code == REFUSED:
         raise ObjectStoreFullError(text) from None
+
+
+def _unlocated(object_id: bytes) -> UnreadableError:
+    """The error for an object that has lost its location since its reader found it ready."""
+    why = "it is being recovered"
+    error = UnreadableError(ObjectLostError(object_id.hex(), why))
+    error.why[object_id] = why
+    error.codes[object_id] = UNREACHABLE
+    return error
 
 
 def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:
@@ -578,4 +619,4 @@ def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: b
     try:
         raise lost
     finally:
-        del lost  # see `pin_now`
+        del lost  # see `_pin_now`

@@ -186,6 +186,7 @@ class ActorCreator:
             self._actors.mark_dead(actor_id, failed.value)
             answer.give(None)
             return
+        self._objects.uses.on_seen(object_id for _, object_id in deps)
         inline: list[bytes] = []
         packed: list[Dependency] = []
         for position, object_id in deps:

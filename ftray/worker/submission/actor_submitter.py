@@ -252,6 +252,7 @@ class ActorSubmitter:
                     False,
                     task.key,
                     task.durable_caller,
+                    task.retries_left != 0,
                 )
             )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload

@@ -3,7 +3,6 @@
 Role: shell around `tasks/held_results.py`, in the owner, under the runtime's lock. All that follows a held result
 on its task channel waits behind it, the channel's end too. To the rest of the owner this is a slow network, so
 cancellation, backups and the loss of the node need no new cases. A channel that the owner gives up loses what is held.
-Its stream items are freed at once, and its other values by the task's next attempt or failure.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_id
 from ftray.wire import values as kinds
 from ftray.wire.messages import Message, TaskDone, TaskFailed, TaskReturns, TaskYield
-from ftray.worker.objects.store_client import StoreClient
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
@@ -40,11 +39,11 @@ def _stored(task: TaskRecord, message: Message | None) -> Iterator[tuple[bytes, 
         values = [(return_id(task.task_id, index), value) for index, value in enumerate(message.returns)]
     else:
         return
-    yield from ((x, Location(value.node_id, value.size)) for x, value in values if value.kind == kinds.IN_STORE)
+    yield from ((x, Location.of(value)) for x, value in values if value.kind == kinds.IN_STORE)
 
 
 class CopiedResults:
-    def __init__(self, runtime: Runtime, store: StoreClient, dispatcher: TaskDispatcher) -> None:
+    def __init__(self, runtime: Runtime, store: ObjectAccess, dispatcher: TaskDispatcher) -> None:
         self._runtime = runtime
         self._store = store
         self._copies = store.copies
@@ -64,7 +63,7 @@ class CopiedResults:
         if (task := _copied_task(lease, message)) is not None:
             for object_id, location in _stored(task, message):
                 if self._is_expected(task, object_id):
-                    self._copies.keep_result(object_id, task.options.copies, location, task.attempt, holds.add())
+                    self._copies.keep_result(object_id, task.options.copies, location, holds.add())
         holds.release()
 
     def on_closed(self, lease: Lease, handle: Callable[[], None]) -> None:
@@ -84,7 +83,7 @@ class CopiedResults:
         for event in self._held.drop(lease):
             if (task := _copied_task(lease, event.message)) is not None:
                 for object_id, location in _stored(task, event.message):
-                    self._free_if_unused(object_id, location, task.attempt)
+                    self._store.recovery.on_unused(object_id, location)
 
     def _is_expected(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the object will probably take this value. A stream's items have no entries before they arrive."""
@@ -95,23 +94,15 @@ class CopiedResults:
         if self._runtime.closed:
             return
         task = _copied_task(lease, event.message)
-        attempt = 0 if task is None else task.attempt
         event.handle()
         if task is not None:
             for object_id, location in _stored(task, event.message):
-                self._copies.on_delivered(object_id, task.options.copies, location, attempt)
+                self._copies.on_delivered(object_id, task.options.copies, location)
                 self._warn_if_short(task, object_id)
-                self._free_if_unused(object_id, location, attempt)
-
-    def _free_if_unused(self, object_id: bytes, value: Location, attempt: int) -> None:
-        """Frees the copies of a stream's item that has no entry, since no release of a reference will."""
-        kept = self._copies.kept.get(object_id)
-        if kept is not None and kept.origin == (value.node_id, attempt) and object_id not in self._runtime.entries:
-            self._store.free_in_store(object_id, value.node_id)
 
     def _warn_if_short(self, task: TaskRecord, object_id: bytes) -> None:
         function = task.function
-        kept = self._copies.kept.get(object_id)
+        kept = self._copies.of(object_id)
         if kept is not None and kept.missing and function.name not in self._warned:
             self._warned.add(function.name)
             log.warning(

@@ -84,6 +84,7 @@ class DependencyResolver:
         self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
+        self._uses = reconstruction.uses
         self.entries = runtime.entries
         self.policy = policy
 
@@ -175,6 +176,8 @@ class DependencyResolver:
                 self._runtime.escapes.on_task_changed(task.task_id)
         if task.frame:
             return self._frame_of_retry(task)
+        if self._uses.tasks:
+            self._uses.on_sent(task)
         deps: list[Dependency] = []
         parts = [task.args]
         for position, object_id in task.deps:
@@ -220,6 +223,7 @@ class DependencyResolver:
                 task.rerun,
                 task.key,
                 task.durable_caller,
+                task.retries_left != 0,
             )
         else:
             push = (PushTask if task.slices else options.push_type)(

@@ -6,6 +6,7 @@ succeeds at its first attempt never gets here.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping
 
 from ftray import system
@@ -14,6 +15,7 @@ from ftray.history.buffer import Buffer
 from ftray.history.events import NAME_CHARS_MAX, Error, Event, Example, FailedTask, actor_fault, clip, node_fault
 from ftray.history.losses import Losses
 from ftray.history.storage import encode_batch
+from ftray.lineage.comparison import Outcome
 from ftray.serialization.errors import describe_error
 from ftray.tasks.actor_calls import ActorCalls
 from ftray.tasks.costs import Work
@@ -23,7 +25,10 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.costs import OwnerCosts
 
+log = logging.getLogger("ftray.worker")
+
 DELAY_MS = 100.0
+DIFFERENCES_MAX = 1_000
 TRACEBACK_CHARS_MAX = 2_000
 
 
@@ -36,6 +41,7 @@ class OwnerHistory:
         self._scheduled = False
         self.tasks = Losses("tasks_interrupted", self._report)
         self.objects = Losses("objects_lost", self._report)
+        self._differences: set[tuple[str, Outcome]] = set()
         self._incarnations: dict[bytes, int] = {}
         self._cut_calls: dict[bytes, list[TaskRecord]] = {}
         """The calls of each actor's broken channel, until the GCS gives the cause."""
@@ -96,6 +102,29 @@ class OwnerHistory:
         else:
             self._buffer.omit_tasks(1)
         self._schedule()
+
+    def on_differed(self, task: TaskRecord, outcome: Outcome) -> None:
+        """Reports that a task's attempts have differed, once for each function and outcome."""
+        name = clip(task.function.name, NAME_CHARS_MAX)
+        runtime = self._runtime
+        if task.options.accept_differences or (name, outcome) in self._differences:
+            return
+        if len(self._differences) >= DIFFERENCES_MAX:
+            self._differences.clear()
+        self._differences.add((name, outcome))
+        if runtime.observer is not None:
+            runtime.observer.on_attempts_differed(task)
+        text = f"{name} gave another result when it ran again: {outcome.value}"
+        place = runtime.node_id, runtime.worker_id, runtime.job_id
+        examples = (Example(task.task_id, name),)
+        self.record(Event(system.wall_time(), "attempts_differed", text, "", *place, examples=examples))
+        if outcome is Outcome.CHANGED:
+            log.warning(
+                "%s returned a different value when it ran again to reconstruct its result. Earlier readers have used "
+                "the first value, and later ones get the new one. If they must agree, make the task deterministic, or "
+                "keep its result with copies=2. If they need not, set accept_differences=True",
+                name,
+            )
 
     # --- actor calls: the channel breaks before or after the GCS reports why ------------------------------------------
 

@@ -129,7 +129,7 @@ class LeaseRequests:
         for position, object_id in cls.queue[0].deps:
             entry = self._runtime.entries[object_id]
             if entry.state is IN_STORE and not isinstance(position, tuple):
-                found[object_id] = self._objects.locate(entry)
+                found[entry.value.value_id(object_id)] = self._objects.locate(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
 
     def report_throttled(self) -> None:

@@ -109,6 +109,7 @@ class _Value(Saved[StoredPart]):
         self._segments: list[Segment] = []
         self._staging: Segment | None = None
         self.has_read_file = False
+        self.arguments: dict[bytes, int] = {}
 
     def store(self, query: SaveProgress) -> bool:
         """Stores a wanted part, and returns whether a new value has taken effect. Raises OSError."""
@@ -126,6 +127,7 @@ class _Value(Saved[StoredPart]):
             return False
         if not query.base:
             self._release_segments()
+        self.arguments = query.arguments
         self._segments.append(self._staging)
         self._staging = None
         return True
@@ -229,7 +231,9 @@ class ProgressKeeper:
             data = value.parts[query.index]() if query.index < len(value.parts) else b""
         except OSError as error:
             return encode(Part(error=str(error), knows_calls=True))
-        return encode(Part(value.rank, len(value.parts), data, knows_calls=True, job_may_restart=self.job_may_restart))
+        part = Part(value.rank, len(value.parts), data, knows_calls=True, job_may_restart=self.job_may_restart)
+        part.arguments = value.arguments
+        return encode(part)
 
     def _on_warning(self, peer: PeerHello, query: ProgressWarning, reply: Reply) -> None:
         self._answer_in_thread(partial(self.warn, query.topic, query.text), reply)

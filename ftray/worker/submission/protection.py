@@ -38,8 +38,8 @@ class ResultProtection:
         if (found := self._lineage.tasks.get(task.task_id)) is None:
             return
         for object_id in sorted(found.held) if task.rerun else ():
-            if object_id in self._logic.sizes:  # A copy of its former value may still turn up, and must not count.
-                self._copies.protect(object_id, task.attempt, lambda: None)
+            if object_id in self._logic.sizes:  # The copy was one of its former value.
+                self._copies.protect(object_id, lambda: None)
         self._logic.on_remembered(found, self._runtime.reactor.now_ms())
         self._set_timer()
 
@@ -47,15 +47,15 @@ class ResultProtection:
         self._logic.on_freed(object_id)
 
     def _is_safe(self, object_id: bytes) -> bool:
-        kept = self._copies.kept.get(object_id)
-        return kept is not None and kept.is_safe and self._runtime.states.location(object_id) is not None
+        kept = self._copies.of(object_id)
+        return kept is not None and kept.is_safe
 
     def _is_final(self, object_id: bytes) -> bool:
         runtime = self._runtime
         return (
             runtime.is_driver
             and not self._references.is_watched
-            and runtime.node_id in self._copies.kept[object_id].nodes
+            and runtime.node_id in self._copies.kept[runtime.states.value_id(object_id)].nodes
         )
 
     def _set_timer(self) -> None:
@@ -77,7 +77,7 @@ class ResultProtection:
         for copying in self._logic.take_due(runtime.reactor.now_ms()):
             holds = Holds(partial(runtime.reactor.call_later, 0, partial(self._on_copied, copying)))
             for object_id in copying.object_ids:
-                self._copies.protect(object_id, copying.found.task.attempt, holds.add())
+                self._copies.protect(object_id, holds.add())
             holds.release()
         self._set_timer()
         runtime.flush()

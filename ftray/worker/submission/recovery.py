@@ -10,20 +10,22 @@ which causes no event and cannot wait, because the task's arguments are gone.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
-from ftray.ids import PUT_INDEX, short, short_object
+from ftray.ids import PUT_INDEX, object_id_of, short, short_object
 from ftray.lineage import effects as e
+from ftray.lineage.comparison import Digests, Outcome
 from ftray.lineage.effects import Effect, TaskResubmitter
 from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.rerun_results import RerunResults
 from ftray.lineage.table import ALL_RETURNS, Yielded
-from ftray.ownership.objects import Resolution, location_of
+from ftray.ownership.objects import Location, Resolution
 from ftray.serialization.errors import describe_error
 from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
-from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
+from ftray.wire.store_messages import ReplicateObjects
 from ftray.worker.objects.store_client import StoreClient
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
@@ -39,7 +41,7 @@ SEARCH_PAUSE_MS = 250.0
 
 
 class Recovery:
-    """Each `on_` method is the event of that name in `Reconstruction`."""
+    """Each `on_` method is the event of that name in `Reconstruction` or `RerunResults`."""
 
     def __init__(
         self,
@@ -49,12 +51,16 @@ class Recovery:
         logic: Reconstruction,
         resubmitter: TaskResubmitter,
         history: OwnerHistory,
+        unfinished: Iterable[TaskRecord],
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._store = store
         self._logic = logic
         self._resubmitter = resubmitter
+        self._history = history
+        self._results = RerunResults(runtime.states, logic, unfinished)
+        self.wants_item = self._results.wants_item
         self._busy = False
         self._lost = LostObjects(runtime.states, logic, history)
         self._protection: ResultProtection | None = None
@@ -86,25 +92,58 @@ class Recovery:
         self._logic.on_arguments_needed(task)
         self._run_effects()
 
-    def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
-        continues = self._logic.on_replayed(task, index, value)
+    def takes_repeated(self, task: TaskRecord, index: int, value: Resolution, digest: int) -> bool:
+        takes = self._results.takes_repeated(task, index, value, digest)
+        self._run_effects()
+        return takes
+
+    def on_returns_differ(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
+        self.enable()  # Even on a single node, arguments can be pending again from now on.
+        is_replaced = self._results.on_returns_differ(task, indexes)
+        self._run_effects()
+        return is_replaced
+
+    def refuse_pending(self, task: TaskRecord, count: int) -> None:
+        self._results.refuse_pending(task, count)
+        self._run_effects()
+
+    def on_items_taken_back(self, task: TaskRecord, object_ids: Iterable[bytes]) -> None:
+        for object_id in object_ids:
+            self._logic.on_item_taken_back(object_id)
+        self._logic.effects.append(e.Differed(task, Outcome.REPLACED))
+        self._run_effects()
+
+    def on_replayed(self, task: TaskRecord, index: int, value: Resolution, digest: int) -> bool:
+        continues = self._results.on_replayed(task, index, value, digest)
         self._run_effects()
         return continues
 
-    def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
+    def on_returned(self, task: TaskRecord, values: Sequence[Resolution], digests: Digests, yielded: int) -> bool:
+        counts = self._results.on_returned(task, values, digests, yielded)
+        self._run_effects()
+        return counts
+
+    def on_unused(self, object_id: bytes, value: Location) -> None:
+        self._logic.on_unused(object_id, value)
+        self._run_effects()
+
+    def on_ended(
+        self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None, digests: Digests | None = None
+    ) -> None:
         raised = ""
         if task.rerun and task.num_returns < 0 and isinstance(error, bytes):
             kind, message, traceback = describe_error(error)
             raised = traceback.rstrip() or f"{kind}: {message}"
-        self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, error, raised)
+        failure = self._results.on_ended(task, error, raised) if task.rerun else error
+        self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, failure, digests)
         if self._protection is not None and error is None:
             self._protection.on_ended(task)
         if self._lost.by_task:
             self._lost.on_task_ended(task.task_id, error is None)
         self._run_effects()
 
-    def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
-        self._logic.on_freed(object_id, node_id)
+    def on_freed(self, object_id: bytes, location: Location | None) -> None:
+        self._logic.on_freed(object_id, location)
         if self._protection is not None:
             self._protection.on_freed(object_id)
         if self._lost.by_task:
@@ -169,7 +208,7 @@ class Recovery:
     def _on_searched(self, search: e.SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
-            self._lost.review(search.object_ids, "objects_found")
+            self._lost.review(map(object_id_of, search.value_ids), "objects_found")
             self._run_effects()
         self._runtime.flush()
 
@@ -188,12 +227,11 @@ class Recovery:
                 self._busy = False
 
     def _carry_out(self, effect: Effect) -> None:
-        if isinstance(effect, e.FreeCopies):
-            node_id = EVERYWHERE if effect.node_id is None else effect.node_id
-            final = not self._logic.enabled or effect.object_id.endswith(PUT_INDEX)
-            self._store.free_in_store(effect.object_id, node_id, final)
-        elif isinstance(effect, e.Review):
-            self._raylet.send(ObjectsMovedAck(b"", effect.object_ids, effect.node_id, effect.confirmed))
+        if isinstance(effect, e.FreeValue):
+            final = not self._logic.enabled or effect.value_id.endswith(PUT_INDEX)
+            self._store.free_in_store(effect.value_id, effect.node_id, final)
+        elif isinstance(effect, e.FreeEverywhere):
+            self._store.free_everywhere(effect.object_id)
         elif isinstance(effect, e.Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
             self._store.copies.verify(effect.object_id)
@@ -214,19 +252,26 @@ class Recovery:
             self._resubmitter.restart_generator(effect.task, effect.attempt)
         elif isinstance(effect, e.Abandon):
             self._resubmitter.abandon(effect.task)
+        elif isinstance(effect, e.Restart):
+            self._resubmitter.restart(effect.task, effect.ends_worker)
+        elif isinstance(effect, e.Resume):
+            self._resubmitter.resume(effect.task)
+        elif isinstance(effect, e.Differed):
+            self._history.on_differed(effect.task, effect.outcome)
         else:
             assert_never(effect)
 
     def _search(self, search: e.SearchCopies) -> None:
-        self._lost.on_search(search.object_ids)
-        more = len(search.object_ids) - 1
-        what = short_object(search.object_ids[0]) + (f" (and {more} more)" if more else "")
+        self._lost.on_search(map(object_id_of, search.value_ids))
+        more = len(search.value_ids) - 1
+        what = short_object(search.value_ids[0]) + (f" (and {more} more)" if more else "")
         log.debug("object %s can't be read from node %s: %s", what, short(search.origins[0]), search.why)
-        ask = partial(FindCopies, object_ids=search.object_ids, origins=search.origins)
+        ask = partial(FindCopies, object_ids=search.value_ids, origins=search.origins)
         self._raylet.request(ask, partial(self._on_searched, search))
 
     def _copy_here(self, object_ids: tuple[bytes, ...]) -> None:
         entries = self._runtime.states.entries
-        stored = {x: self._store.locate(entries[x]) for x in object_ids if location_of(entries.get(x))}
+        value_id = self._runtime.states.value_id
+        stored = {value_id(x): self._store.locate(entries[x]) for x in object_ids if value_id(x)}
         if remote := {x: place for x, place in stored.items() if place.node_id != place.owner_node}:
             self._raylet.send(ReplicateObjects(remote))

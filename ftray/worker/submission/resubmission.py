@@ -1,6 +1,6 @@
 """Runs tasks and actor calls again for the recovery logic.
 
-Role: shell, under the runtime's lock. `Resubmitter` implements `ownership.recovery_effects.TaskResubmitter`.
+Role: shell, under the runtime's lock. `Resubmitter` implements `lineage.effects.TaskResubmitter`.
 """
 
 from __future__ import annotations
@@ -76,3 +76,15 @@ class Resubmitter:
         if task.state is not SENT:
             task.actor.take_out(task)
             self._tasks.table.move(task, ENDED)
+
+    def restart(self, task: TaskRecord, ends_worker: bool) -> None:
+        if self._tasks.table.find(task.task_id) is task:
+            self._tasks.forget_attempts(task, failed=True)
+            self._tasks.backups.restart(task, force=ends_worker)
+            self._submitter.dispatch()
+
+    def resume(self, task: TaskRecord) -> None:
+        if self._tasks.resume(task):
+            task.next_attempt()
+            self._submitter.dispatcher.requeue([task])
+            self._submitter.dispatch()

@@ -20,13 +20,15 @@ from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES, return_id
-from ftray.lineage.errors import replay_error
+from ftray.lineage.comparison import digest_in
+from ftray.lineage.errors import difference_error, replay_error
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import Yielded
-from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
+from ftray.ownership.objects import FAILED, PENDING, Location, Resolution, resolution_of
 from ftray.ownership.references import Entry
 from ftray.serialization.codec import serialize
 from ftray.serialization.pickled_names import stable_name
+from ftray.tasks.delivered_items import DeliveredItems
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream
 from ftray.wire import values as kinds
@@ -37,6 +39,7 @@ from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.recovery import Recovery
 
 W = TypeVar("W")
 HANDLE_INDEX = 0xFFFF_FFFD
@@ -80,7 +83,7 @@ class StreamRecord:
     """One streaming task, from its submission until it has ended and its generator is gone."""
 
     __slots__ = (
-        "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id", "unreported_from",
+        "delivered", "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id",
         "worker_id",
     )  # fmt: skip
 
@@ -99,8 +102,8 @@ class StreamRecord:
         self.last_lost = -1
         self.head_id = b""
         self.head: Entry | None = None
-        self.unreported_from = -1
-        """The first item from which on the previous attempt may have stored items without reporting them."""
+        self.delivered: DeliveredItems | None = None
+        """The digests of the items, if retries are compared."""
 
     @property
     def completion_id(self) -> bytes:
@@ -125,6 +128,7 @@ class StreamManager:
         peers: Peers,
         callbacks: Callbacks,
         reconstruction: Reconstruction,
+        recovery: Recovery,
     ) -> None:
         self._runtime = runtime
         self._objects = objects
@@ -132,6 +136,7 @@ class StreamManager:
         self._peers = peers
         self._callbacks = callbacks
         self._reconstruction = reconstruction
+        self._recovery = recovery
         self.records: dict[bytes, StreamRecord] = {}
 
     def open(self, task: TaskRecord) -> None:
@@ -139,6 +144,8 @@ class StreamManager:
         config = self._runtime.config
         state = Stream(task.options.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
         record = StreamRecord(task, state)
+        if config.compare_attempts and task.retries_left and not task.options.accept_differences:
+            record.delivered = DeliveredItems()
         self.records[task.task_id] = record
         completion = self._runtime.table.add_owned(record.completion_id)
         completion.task = record
@@ -166,13 +173,25 @@ class StreamManager:
             record.worker_id = worker_id
             record.endpoint = endpoint
             record.newest = -1
-            if message.attempt:
-                record.unreported_from = state.arrived
+        task = record.task
+        if message.index < state.arrived and self.differs(message, payload):
+            if message.index < state.read:
+                self._reject(message, worker_id, endpoint)
+                self.ack_unread(message, worker_id, endpoint, close=True)
+                self._recovery.refuse_pending(task, state.arrived)
+                self._stop(record, difference_error(record.item_id(state.arrived), task))
+                return
+            self._rewind(record, task, message.index)
         verdict = state.item(message.attempt, message.index, value.size)
         record.newest = message.index
         if verdict is SKIP and self._accept_replayed(record, message, payload, worker_id, endpoint):
             pass
         elif verdict is TAKE:
+            if record.delivered is not None:
+                record.delivered.add(message, payload, state.read)
+            uses = self._reconstruction.uses
+            if value.digest or (uses.tasks and message.task_id in uses.tasks):
+                uses.on_delivering(task, state.arrived, is_first=not state.read and value.kind == kinds.IN_STORE)
             head = record.head
             head_id = record.head_id
             if head is None:  # a dynamic task: single items have no waiters
@@ -185,25 +204,47 @@ class StreamManager:
                 self._runtime.run_effects()
             if value.kind == kinds.INLINE:
                 self._runtime.states.resolve(head_id, head, payload)
-                if 0 <= record.unreported_from <= message.index:
-                    self._objects.free_in_store(head_id)
             else:
                 self._objects.take_value(head_id, value, payload)
         else:
             self._reject(message, worker_id, endpoint)
             if verdict is GAP:
-                self._stop(record, f"item {state.arrived} did not arrive, but item {message.index} did")
+                why = f"item {state.arrived} did not arrive, but item {message.index} did"
+                self._stop(record, FtrayError(f"{task.function.name} failed: {why}"))
                 return
         if state.free or message.attempt or state.cut_at:
             self.report_progress(record, False)
+
+    def differs(self, message: TaskYield, payload: bytes | bytearray) -> bool:
+        """Whether a repeated item shows that a retry would not continue what the reader has."""
+        record = self.records.get(message.task_id)
+        if record is None or record.task is None or record.delivered is None or record.state.left:
+            return False
+        return record.delivered.differs(message, payload, record.state.read)
+
+    def _rewind(self, record: StreamRecord, task: TaskRecord, count: int) -> None:
+        """Releases the unread items after the first `count`, so that a retry's items take their places."""
+        assert record.delivered is not None
+        unread = range(count, record.state.arrived)
+        self._recovery.on_items_taken_back(task, map(record.item_id, unread))
+        self._release_items(record, unread)
+        self._drop_head(record)
+        self._runtime.run_effects()
+        record.state.rewind(count)
+        record.delivered.rewind(count)
+        if not record.offset:
+            self._new_head(record)
 
     def _accept_replayed(
         self, record: StreamRecord, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str
     ) -> bool:
         """Accepts a replayed item if the earlier attempt's copy was lost. Returns whether it did."""
         object_id = record.item_id(message.index)
-        entry = self._runtime.entries.get(object_id)
-        if entry is None or entry.state is not PENDING or entry is record.head:
+        task = record.task
+        if task is None or task.cancelled or message.index >= record.state.arrived:
+            return False
+        digest = digest_in(message.value, payload)
+        if not self._recovery.takes_repeated(task, message.index, resolution_of(message.value, payload), digest):
             return False
         if message.value.refs:
             self.hold_contained(object_id, message, worker_id, endpoint)
@@ -257,19 +298,16 @@ class StreamManager:
             record = self.records.get(message.task_id)
             # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
             for offset in (0, 1) if record is None else (record.offset,):
-                object_id = return_id(message.task_id, message.index + offset)
-                entry = self._runtime.entries.get(object_id)
-                if entry is None or entry.state is INLINE:
-                    self._objects.free_in_store(object_id)
+                self._objects.free_unwanted(return_id(message.task_id, message.index + offset), value)
 
-    def _stop(self, record: StreamRecord, why: str) -> None:
-        """Fails the task and closes its generator after a protocol violation by the worker."""
+    def _stop(self, record: StreamRecord, error: FtrayError) -> None:
+        """Fails the task and closes its generator, whose items do not continue the stream."""
         record.state.drop()
         self.report_progress(record, False)
         task = record.task
         assert task is not None
         task.forbid_retries()
-        self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
+        self.failed(task, error)
 
     def ack_unread(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
         """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
@@ -286,10 +324,14 @@ class StreamManager:
         return record.task if record is not None else None
 
     def yielded(self, task: TaskRecord, count: int | None) -> Yielded:
-        """The progress of an ending task whose last attempt yielded `count` items (None if it failed)."""
+        """The progress of an ending task whose last attempt yielded `count` items (None if it failed). Unread
+        items of an earlier attempt beyond that number are taken back."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return Yielded(count or 0, False)
+        state = record.state
+        if count is not None and state.read <= count < state.arrived and record.delivered is not None:
+            self._rewind(record, task, count)
         return Yielded(record.state.arrived, count == record.state.arrived and not record.state.dropped)
 
     def ended(self, task: TaskRecord, yielded: int) -> None:
@@ -302,7 +344,7 @@ class StreamManager:
             state.over = False
             error = f"{yielded} items were sent, but only {state.arrived} arrived"
             return self.failed(task, FtrayError(f"{task.function.name} failed: {error}"))
-        if yielded < state.arrived and not state.left:
+        if yielded < state.arrived and not state.left and not task.options.accept_differences:
             state.over = False
             return self.failed(task, replay_error(task, state.arrived, yielded))
         record.task = None
@@ -338,7 +380,7 @@ class StreamManager:
         if task.attempt or isinstance(error, BaseException):
             self._free_unreported(record)
         else:
-            self._objects.free_in_store(lost_id)  # it may have been stored before the failure
+            self._objects.free_everywhere(lost_id)  # it may have been stored before the failure
         if record.lists(error):
             state.fail()
             entry = self._runtime.entries.get(lost_id) or self._runtime.table.add_owned(lost_id)
@@ -377,7 +419,7 @@ class StreamManager:
         count_max = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
         first = record.state.arrived
         for index in range(first, first + min(count_max, config.generator_ahead_max + 1)):
-            self._objects.free_in_store(record.item_id(index))
+            self._objects.free_everywhere(record.item_id(index))
 
     def _complete(self, record: StreamRecord, value: Resolution | None, error: object = None) -> None:
         """Resolves the completion with `value`, or fails it with `error` if there is no value."""
@@ -434,7 +476,7 @@ class StreamManager:
             entry = self._runtime.entries.get(object_id)
             if entry is None and isinstance(value, Location):
                 self._objects.unhold(object_id)
-                self._objects.free_in_store(object_id)
+                self._objects.free_in_store(object_id, value.node_id)
             elif entry is not None and value is not None:
                 self._runtime.table.set_contains(object_id, ids)
             self._complete(record, value, failure)

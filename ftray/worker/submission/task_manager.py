@@ -12,12 +12,14 @@ from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_id, return_ids
+from ftray.lineage.comparison import Digests, digest_in, digests_in
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import ALL_RETURNS, Yielded
-from ftray.ownership.objects import IN_STORE, PENDING, Location
+from ftray.ownership.objects import IN_STORE, PENDING, Location, resolution_of
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import argument_error
 from ftray.serialization.pointers import head_of, pointer
+from ftray.tasks.delivered_items import DeliveredItems
 from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.held_results import HeldResults, Holds
 from ftray.tasks.policy import OwnerPolicy
@@ -39,6 +41,7 @@ from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 
 INDEX0 = RETURN_INDEX[0]
+AWAITS_NODE = "has returned other values than before, and waits for the unreachable node that has the first ones"
 
 
 class CheckpointedTasks(Protocol):
@@ -93,9 +96,20 @@ class TaskManager:
         """The callback for the end of each task that has saved progress. Its argument is whether the task failed."""
         self.partial: dict[bytes, tuple[int, int]] = {}
         """Running tasks that have delivered some returns -> the latest attempt, and its latest return."""
+        self._delivered: dict[bytes, DeliveredItems] = {}
+        """The digests of those returns, if retries are compared."""
+
+    def may_track(self, task: TaskRecord) -> bool:
+        """Implements `Uses.may_track`. Durable state and checkpoints keep values where no rollback reaches them."""
+        if self._runtime.outbox is not None or task.task_id in self.partial:
+            return False
+        return self.checkpoints is None or self.checkpoints.key_of(task) is None
 
     def done(self, task: TaskRecord, payload: Any) -> None:
         """A task has returned one small value, without references: the common case."""
+        if task.rerun:
+            self.finish(task, TaskReturns(task.task_id, task.work_us, (), (len(payload),)), payload, b"", "")
+            return
         if self.checkpoints is not None and self.checkpoints.holds_back(task, None, payload):
             return
         self.table.move(task, ENDED)
@@ -133,36 +147,67 @@ class TaskManager:
             self._policy.on_source_output(task, worker_id, endpoint)
             if self._backpressure.sources.requests:
                 self._dispatch()
-        if task is not None and task.rerun and task.num_returns < 0:
+        if task is not None and task.rerun:
             self._replay_item(task, message, payload, worker_id, endpoint)
             return
-        if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
-            self._reconstruction.on_reproduced(task, message.index)
         if task is None or task.num_returns < 0:
             self._streams.item(message, payload, worker_id, endpoint)
             return
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
         if current:
+            self._compare_return(task, message, payload)
             self.partial[task.task_id] = (message.attempt, message.index)
-        if current and self._runtime.states.is_pending(object_id):
+        if current and self._takes(task, message, payload):
             self._accept_item(object_id, message, payload, worker_id, endpoint)
         else:  # unwanted, or delivered by an earlier attempt
             self._reject_item(object_id, message, worker_id, endpoint)
         self._runtime.run_effects()
 
+    def _compare_return(self, task: TaskRecord, message: TaskYield, payload: Any) -> None:
+        """Records the digest of a yielded return, or compares it with that of an earlier attempt."""
+        if task.task_id not in self.partial and self._is_compared(task) and not task.options.accept_differences:
+            self._delivered[task.task_id] = DeliveredItems()
+            self._reconstruction.uses.on_delivering(task, task.num_returns)
+        if (delivered := self._delivered.get(task.task_id)) is None:
+            return
+        if message.index in delivered.digests and delivered.differs(message, payload, 0):
+            if not self._recovery.on_returns_differ(task, range(message.index, len(delivered.digests))):
+                del self._delivered[task.task_id]
+                return
+            delivered.rewind(message.index)
+        if message.index not in delivered.digests:
+            delivered.add(message, payload, 0)
+
+    def _is_compared(self, task: TaskRecord) -> bool:
+        return bool(self._runtime.config.compare_attempts) and (task.has_node_retry or task.retries_left != 0)
+
+    def differs(self, attempt: TaskRecord, message: TaskYield, payload: Any) -> bool:
+        """Whether a backup's repeated item shows that it would not continue what was delivered."""
+        delivered = self._delivered.get(attempt.task_id)
+        return self._streams.differs(message, payload) if delivered is None else delivered.differs(message, payload, 0)
+
+    def _takes(self, task: TaskRecord, message: TaskYield, payload: Any) -> bool:
+        """Whether the object of a yielded value is to take it."""
+        if not message.attempt:
+            return self._runtime.states.is_pending(item_id(task.task_id, task.num_returns, message.index))
+        value = resolution_of(message.value, payload)
+        return self._recovery.takes_repeated(task, message.index, value, digest_in(message.value, payload))
+
     def _replay_item(self, task: TaskRecord, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
-        """Handles an item of a stream that has no reader and is rerun to reconstruct lost items."""
+        """Handles an item of a generator that has no reader and is rerun to reconstruct lost items."""
         value = message.value
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
-        if current and self._reconstruction.wants_item(task, message.index):
+        digest = digest_in(value, payload)
+        if current and self._recovery.wants_item(task, message.index, digest):
             self._streams.hold_contained(object_id, message, worker_id, endpoint)
         else:
             self._reject_item(object_id, message, worker_id, endpoint)
-        item = Location(value.node_id, value.size) if value.kind == kinds.IN_STORE else payload
-        continues = current and self._recovery.on_replayed(task, message.index, item)
-        self._streams.ack_unread(message, worker_id, endpoint, close=not continues)
+        item = resolution_of(value, payload)
+        continues = current and self._recovery.on_replayed(task, message.index, item, digest)
+        if task.num_returns < 0:
+            self._streams.ack_unread(message, worker_id, endpoint, close=not continues)
         self._runtime.run_effects()
 
     def _accept_item(self, object_id: bytes, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
@@ -181,35 +226,26 @@ class TaskManager:
     def replayed(self, lease: Lease, attempt: TaskRecord, message: TaskYield, payload: Any) -> None:
         """An item from a stale attempt, or from a backup that has not caught up. It may replace an unreachable one."""
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
-        if not attempt.cancelled:
-            self._reconstruction.on_reproduced(attempt, message.index)
         self._streams.ack_unread(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
-        entry = self._runtime.entries.get(object_id)
-        if not attempt.cancelled and entry is not None and entry.state is PENDING:
+        if not attempt.cancelled and self._takes(attempt, message, payload):
             self._accept_item(object_id, message, payload, lease.worker_id, lease.endpoint)
         else:
-            if message.value.refs:
-                token = (lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, message.index)
-                self._borrowing.ack_returns(token)
-            if message.value.kind == kinds.IN_STORE:
-                for number in {0, attempt.attempt}:  # replayed items are stored as attempt 0
-                    self._free_unused((object_id,), lease.node_id, number)
+            self._reject_item(object_id, message, lease.worker_id, lease.endpoint)
         self._runtime.run_effects()
 
-    def discard(self, lease: Lease, attempt: TaskRecord, message: TaskReturns | None = None) -> None:
-        """Releases what an attempt that lost its race has stored or returned."""
-        for index, value in enumerate(message.returns if message is not None else ()):
+    def discard(self, attempt: TaskRecord, message: TaskReturns, worker_id: bytes, endpoint: str) -> None:
+        """Releases the values of a reply that does not count, and the references in them."""
+        for index, value in enumerate(message.returns):
             if value.refs:
-                self._borrowing.ack_returns((lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, index))
-        self._free_unused(return_ids(attempt.task_id, max(attempt.result_count, 0)), lease.node_id, attempt.attempt)
+                self._borrowing.ack_returns((worker_id, endpoint, attempt.task_id, attempt.attempt, index))
+            self._objects.free_unwanted(return_id(attempt.task_id, index), value)
 
     def discard_cancelled(
         self, task: TaskRecord, message: TaskReturns | None = None, worker_id: bytes = b"", endpoint: str = ""
     ) -> None:
-        """Fails a cancelled task that returned anyway, and releases the references in its values."""
-        for index, value in enumerate(message.returns if message is not None else ()):
-            if value.refs:
-                self._borrowing.ack_returns((worker_id, endpoint, task.task_id, task.attempt, index))
+        """Fails a cancelled task that returned anyway."""
+        if message is not None:
+            self.discard(task, message, worker_id, endpoint)
         self.fail(task, None)
 
     def on_attempt_ended(
@@ -218,17 +254,11 @@ class TaskManager:
         """An attempt has ended without a result. Returns the task unless another attempt runs or has won."""
         task = attempt if attempt.original is None else self.backups.lose(attempt, final)
         if task is None:
-            self.discard(lease, attempt)
+            for object_id in return_ids(attempt.task_id, max(attempt.result_count, 0)):  # It may have stored some.
+                self._recovery.on_unused(object_id, Location(lease.node_id, 0, attempt.attempt))
         else:
             task.last_run = (lease, work_us)
         return task
-
-    def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
-        may_be_on = self._reconstruction.may_be_on
-        is_stale = self._objects.copies.is_stale
-        unused = tuple(x for x in object_ids if not may_be_on(x, node_id) or is_stale(x, node_id, attempt))
-        if unused:
-            self._objects.free_attempt(unused, node_id, attempt)
 
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether one of our generator tasks is about to yield this object again, because it died with its items and is
@@ -256,15 +286,44 @@ class TaskManager:
         if task.cancelled:
             self.discard_cancelled(task, message, worker_id, endpoint)
             return
+        payload = bytes(payload)
+        digests = None
+        if task.rerun and not self._counts(task, message, payload):
+            self.discard(task, message, worker_id, endpoint)
+            self.pause([task], AWAITS_NODE)
+            return
+        if stored and stored[0].digest and not task.rerun and self._is_compared(task):
+            digests = digests_in(message, payload, task.num_returns)
+            self._reconstruction.uses.on_delivering(task, task.result_count)
         self.table.move(task, ENDED)
+        container_id = self._take_returns(task, message, payload, worker_id, endpoint)
+        yielded = ALL_RETURNS
+        if task.num_returns < 0:
+            yielded = self._streams.yielded(task, message.yielded)
+            self._streams.ended(task, message.yielded)
+        self._after_end(task, yielded, None, digests)
+        if container_id:
+            self._runtime.table.remove_local(container_id)
+            self._runtime.run_effects()
+        if task.actor is not None and stored and message.store_used is not None:
+            self._policy.on_source_output(task, worker_id, endpoint)
+            if self._backpressure.sources.requests:
+                self._dispatch()
+
+    def _counts(self, rerun: TaskRecord, message: TaskReturns, payload: bytes) -> bool:
+        """Has a rerun's values compared with the earlier ones. Returns False if the rerun must wait."""
+        values = [resolution_of(value, b"") for value in message.returns] or [b""] * len(message.sizes)
+        digests = digests_in(message, payload, rerun.num_returns) if self._runtime.config.compare_attempts else {}
+        return self._recovery.on_returned(rerun, values, digests, message.yielded)
+
+    def _take_returns(
+        self, task: TaskRecord, message: TaskReturns, payload: bytes, worker_id: bytes, endpoint: str
+    ) -> bytes:
+        """Gives the pending returns their values. Returns the id of their container, if they have one."""
         offset = 0
         entries = self._runtime.entries
         resolve = self._runtime.states.resolve
         task_id = task.task_id
-        payload = bytes(payload)
-        if task.rerun:
-            for index in range(len(message.sizes) + len(message.returns)):
-                self._reconstruction.on_reproduced(task, index)
         for object_id, size in zip(return_ids(task_id, len(message.sizes)), message.sizes):
             end = offset + size
             entry = entries.get(object_id)
@@ -296,18 +355,7 @@ class TaskManager:
             else:
                 self._objects.take_value(object_id, value, payload[offset : offset + value.size])
                 offset += value.size
-        yielded = ALL_RETURNS
-        if task.num_returns < 0:
-            yielded = self._streams.yielded(task, message.yielded)
-            self._streams.ended(task, message.yielded)
-        self._after_end(task, yielded, None)
-        if container_id:
-            self._runtime.table.remove_local(container_id)
-            self._runtime.run_effects()
-        if task.actor is not None and stored and message.store_used is not None:
-            self._policy.on_source_output(task, worker_id, endpoint)
-            if self._backpressure.sources.requests:
-                self._dispatch()
+        return container_id
 
     def _add_container(self, task: TaskRecord, value: Value) -> bytes:
         """Records a task's container, with a local reference."""
@@ -382,7 +430,7 @@ class TaskManager:
             if entry is not None and entry.state is PENDING:
                 self._runtime.states.fail(object_id, entry, error)
             if isinstance(error, Exception) or task.num_returns > 1:
-                self._objects.free_in_store(object_id)  # it may have been stored before the failure
+                self._objects.free_everywhere(object_id)  # it may have been stored before the failure
         yielded = ALL_RETURNS
         if task.num_returns < 0:
             yielded = self._streams.yielded(task, None)
@@ -412,9 +460,12 @@ class TaskManager:
         """The alias replaces this. `has_replied`: the worker has answered with a failure, which set `last_run`."""
         return TaskCancelledError(task.task_id.hex(), task.function.name)
 
-    def _after_end(self, task: TaskRecord, yielded: Yielded, error: object) -> None:
-        if self._reconstruction.enabled or self._reconstruction.awaited or self._reconstruction.early_moves:
-            self._recovery.on_ended(task, yielded, error)
+    def _after_end(self, task: TaskRecord, yielded: Yielded, error: object, digests: Digests | None = None) -> None:
+        logic = self._reconstruction
+        if self._delivered and (delivered := self._delivered.get(task.task_id)) and not delivered.has_samples:
+            digests = delivered.digests
+        if logic.enabled or logic.awaited or logic.early_moves or logic.uses.tasks:
+            self._recovery.on_ended(task, yielded, error, digests)
         self.release(task)
 
     def pause(self, tasks: Iterable[TaskRecord], reason: str) -> None:
@@ -456,3 +507,4 @@ class TaskManager:
             on_end(failed)
         self.oom_kills.pop(task.task_id, None)
         self.partial.pop(task.task_id, None)
+        self._delivered.pop(task.task_id, None)

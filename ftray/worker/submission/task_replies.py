@@ -115,8 +115,12 @@ class TaskReplies:
 
     def _on_item(self, lease: Lease, task: TaskRecord | None, message: TaskYield, payload: bytes | bytearray) -> None:
         if task is not None and task.original is not None:
-            replay = task.rerun and task.num_returns < 0  # wins with its first item, since none counts yet
-            if task.cancelled or (not replay and message.index < self._streams.kept(task)):
+            # A rerun wins with its first item, since none counts yet.
+            is_repeated = not (task.cancelled or task.rerun) and message.index < self._streams.kept(task)
+            if is_repeated and self._tasks.differs(task, message, payload):
+                self._backups.reject(lease, task)
+                is_repeated = False
+            if task.cancelled or is_repeated:
                 self._tasks.replayed(lease, task, message, payload)
                 return
             task = self._backups.win(task)  # the next tick cancels the others
@@ -173,7 +177,8 @@ class TaskReplies:
         task = attempt if attempt.original is None else self._backups.win(attempt)
         if task is None:
             self._tasks.costs.on_unused(lease, attempt, message.work_us)
-            self._tasks.discard(lease, attempt, message if isinstance(message, TaskReturns) else None)
+            if isinstance(message, TaskReturns):
+                self._tasks.discard(attempt, message, lease.worker_id, lease.endpoint)
         else:
             self._retries.nodes.on_success(task, lease.node_id)
         return task

@@ -12,6 +12,7 @@ submitting thread).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from ftray.ids import RETURN_INDEX, return_ids
@@ -368,6 +369,11 @@ class TaskSubmitter:
         self.dispatch()
         self._runtime.tick_soon()
 
+    def tasks_at(self, worker_id: bytes) -> Iterable[TaskRecord]:
+        """The attempts that are in flight to a worker."""
+        link = self.channels.get(worker_id)
+        return link.tag.inflight.values() if link is not None and isinstance(link.tag, Lease) else ()
+
     def on_reclaim(self, message: LeaseReclaim) -> None:
         self.dispatcher.reclaim(message.lease_id)
         self.dispatch()
@@ -415,7 +421,6 @@ class TaskSubmitter:
         while self.backups.cancels:
             stale = self.backups.cancels.pop()
             self.attempts.cancel(*stale, stale=True)
-            self._tasks.discard(stale.lease, stale.attempt)  # Readers may reach its node before its reply arrives.
         if dispatcher.recalls:
             for lease, task_ids in dispatcher.recalls:
                 self._peers.recall(lease.worker_id, lease.endpoint, task_ids)

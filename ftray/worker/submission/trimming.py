@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable
 from math import inf
 from typing import Protocol
 
+from ftray.ids import object_id_of
 from ftray.lineage.containers import Containers, Needed
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import INLINE
@@ -89,15 +90,16 @@ class ContainerTrimming:
         for container_id, indexes in needed.items():
             _, others = self._copies.state_of(container_id) or (0, ())
             for node_id in (self._runtime.entries[container_id].value.node_id, *others):
-                by_node.setdefault(node_id, {})[container_id] = indexes
+                by_node.setdefault(node_id, {})[self._runtime.states.value_id(container_id)] = indexes
         self._reconstruction.references.trimmed.update(needed)
         self._raylet.send(FreeObjects((), needed_slices=by_node))
 
     def on_trimmed(self, message: ObjectsMoved) -> None:
         states = self._runtime.states
-        for container_id, size in message.trimmed.items():
+        for value_id, size in message.trimmed.items():
+            container_id = object_id_of(value_id)
             location = states.location(container_id)
-            if location is not None and location.node_id == message.to_node:
+            if location and location.node_id == message.to_node and location.value_id(container_id) == value_id:
                 states.relocate(container_id, states.entries[container_id], message.to_node, size)
                 self._copies.verify(container_id)
                 if container_id in self._escapes.recorded:

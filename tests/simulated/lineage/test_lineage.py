@@ -62,7 +62,8 @@ def test_a_replay_that_raises_gives_no_item_the_exception_of_a_later_one(cluster
     node = add_spot(cluster)
     refs = list(pages.remote() if num_returns == "streaming" else get(pages.remote()))
     replace(cluster, node)
-    for ref in refs:
+    assert get(refs[:2]) == [bytes(SIZE)] * 2
+    for ref in refs[2:]:
         with pytest.raises(ObjectReconstructionFailedError, match=r"(?s)raised after 2.*OSError: page 2 is gone"):
             get(ref)
 

@@ -447,7 +447,7 @@ def test_an_item_that_a_running_generator_has_got_past_comes_back(cluster, of_ac
     core = get_core()
     name = first.hex()
     with core.runtime.lock:  # as if its file were damaged
-        core.objects.free_in_store(first.binary())
+        core.objects.free_everywhere(first.binary())
     wait_until(lambda: all(row["object_id"] != name for row in cluster.query(doomed.node, "memory")["objects"]))
     assert ftray.get(first, timeout=LIMIT_S)[0] == 0
     assert [ftray.get(each, timeout=LIMIT_S)[0] for each in stream] == [1, 2, 3, 4, 5]

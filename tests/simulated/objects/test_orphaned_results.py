@@ -7,6 +7,7 @@ import time
 
 import pytest
 from support.processes import wait_until
+from support.simulated.copies import has_primary
 from support.simulation import id_of, simulated
 
 import ftray
@@ -173,13 +174,13 @@ def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, 
 
     raylet.unreported.free_if_ownerless = kill_after_seal
     if "the owner is late" in then:
-        raylet.unreported.on_verdict = lambda object_ids, confirmed: None
+        raylet.unreported.report = lambda client, object_ids: None
     ref = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(first), soft=True)).remote()
     there = NodeAffinitySchedulingStrategy(id_of(first), soft=False)
     read = ftray.remote(lambda value: (value[0], len(ftray.get(value[1])))).options(scheduling_strategy=there)
     ftray.wait([ref], fetch_local=False)
     del raylet.unreported.free_if_ownerless
-    assert killed and ref.binary() in second.node.raylet.store.table
+    assert killed and has_primary(second, ref.binary())
     borrower = Borrower.options(scheduling_strategy=there).remote()
     ftray.get(borrower.locate.remote([ref]))
     if "node dies" in then:
@@ -190,7 +191,7 @@ def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, 
 
 @pytest.mark.parametrize("is_owner_there", [False, True])
 @simulated(nodes=0, driver_cpus=1)
-def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is_owner_there):
+def test_a_reported_result_is_kept_after_its_worker_has_died(cluster, is_owner_there):
     host = cluster.world.cluster.home if is_owner_there else cluster.add_node(1)
     make = ftray.remote(num_returns=2, scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), soft=False))
     pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
@@ -198,11 +199,12 @@ def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is
     pid = ftray.get(pid)
     host.machine.processes[pid].send_signal(signal.SIGKILL)
     wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
-    wait_until(lambda: not raylet.store.table.is_in_doubt(ref.binary()), 5, "its owner confirms it")
+    time.sleep(1)  # The node announces the result, and its owner might free it.
+    assert has_primary(host, ref.binary())
 
 
 @simulated(nodes=0, driver_cpus=1)
-def test_a_search_finds_a_result_in_doubt_on_the_node_where_its_owner_has_located_it(cluster):
+def test_a_search_finds_a_dead_workers_result_on_the_node_where_its_owner_has_located_it(cluster):
     host = cluster.add_node(1, {"maker": 1})
     make = ftray.remote(num_returns=2, max_retries=0, resources={"maker": 1})
     pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
@@ -215,9 +217,9 @@ def test_a_search_finds_a_result_in_doubt_on_the_node_where_its_owner_has_locate
         raylet.transfers.send(request.number, None)
 
     raylet.pulls._on_requested = refuse_once
-    raylet.store.promote = lambda object_id: False  # The verdict is late.
-    host.machine.processes[ftray.get(pid)].send_signal(signal.SIGKILL)
-    wait_until(lambda: raylet.store.table.is_in_doubt(ref.binary()), 5, "the worker is gone")
+    pid = ftray.get(pid)
+    host.machine.processes[pid].send_signal(signal.SIGKILL)
+    wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
     assert ftray.get(ref) == bytes(LARGE) and refused == [ref.binary()]
 
 

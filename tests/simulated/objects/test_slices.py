@@ -177,8 +177,7 @@ def test_a_rerun_may_return_other_sizes(cluster):
     cluster.kill_node(spot)
     cluster.add_node(1)
     assert get(refs[7]) == b"7"
-    with pytest.raises(ObjectLostError, match="return value 0 was too large or had references"):
-        get(refs[0])
+    assert get(get(refs[0])) == [1]
 
 
 @simulated(nodes=2)

@@ -347,9 +347,9 @@ def test_a_large_put_that_waits_for_its_second_copy_does_not_delay_later_replies
     maker = Maker.options(max_concurrency=2).remote()
     get(maker.put.remote("first"))
     head = cluster.world.cluster.home.node.raylet
-    take = head.replicas.on_take
+    take = head.mover._take
     takes = []
-    head.replicas.on_take = lambda *request: takes.append(head.reactor.call_later(1_500, lambda: take(*request)))
+    head.mover._take = lambda *request: takes.append(head.reactor.call_later(1_500, lambda: take(*request)))
     large = maker.put.remote(bytes(LARGE))
     wait_until(lambda: takes, TIMEOUT_S, "the copy is requested")
     later = maker.run.remote(lambda self: [ftray.put([ftray.put("small")])])

@@ -122,6 +122,13 @@ def short_tasks(cluster, effects):
     return ftray.get(refs), is_pipelined
 
 
+@turned_off_by("compare_attempts")
+def result_on_another_node(cluster, effects):
+    cluster.add_node(1, {"place": 1})
+    ref = load.options(resources={"place": 1}).remote(effects, 1)
+    return len(ftray.get(ref)), bool(get_core().runtime.states.location(ref.binary()).digest)
+
+
 @turned_off_by("share_leases")
 def tasks_with_their_own_memory(cluster, effects):
     results = [ftray.get(square.options(memory=size * MIB).remote(effects, size)) for size in (*range(1, 8), 100)]

@@ -10,9 +10,10 @@ from collections import Counter, defaultdict
 from itertools import count
 
 from ftray.exceptions import WorkerCrashedError
-from ftray.ids import PUT_INDEX, return_id, return_ids
+from ftray.ids import PUT_INDEX, object_id_of, return_id, return_ids
 from ftray.lineage import effects
 from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.rerun_results import RerunResults
 from ftray.lineage.table import Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.reference_types import ReviewLineage
@@ -37,6 +38,7 @@ class World:
         """The references that the program holds."""
         self.tasks = {}
         """Unfinished tasks."""
+        self.results = RerunResults(self.states, self.logic, self.tasks.values())
         self.items = {}
         """How many items each generator yields."""
         self.read_max = None
@@ -84,7 +86,7 @@ class World:
     def read(self, object_id):
         """Whether a `get` would end now. Reports the object if it cannot be fetched."""
         entry = self.entries[object_id]
-        if entry.state is IN_STORE and not self.has(entry.value.node_id, object_id):
+        if entry.state is IN_STORE and not self.has(entry.value.node_id, entry.value.value_id(object_id)):
             self.logic.on_unreadable(object_id, entry.value.node_id, "no copy")
             self.flush()
         return entry.state is not PENDING
@@ -115,7 +117,7 @@ class World:
 
     def answer_search(self, size=1):
         search = self.searches.pop(0)
-        found = {i: n for i, x in enumerate(search.object_ids) for n in sorted(self.copies) if self.has(n, x)}
+        found = {i: n for i, x in enumerate(search.value_ids) for n in sorted(self.copies) if self.has(n, x)}
         self.logic.on_searched(search, found, dict.fromkeys(found, size), self.logic.suspects)
         self.flush()
 
@@ -144,6 +146,8 @@ class World:
             self.run_generator(task, node)
             return
         del self.tasks[task.task_id]
+        if task.rerun:
+            self.results.on_returned(task, [Location(node, 1, task.attempt)] * task.num_returns, {}, 0)
         for index in range(task.num_returns):
             self.store(task, index, node)
         self.end(task)
@@ -151,29 +155,31 @@ class World:
     def run_generator(self, task, node):
         """The program reads `read_max` items of a first run, and then drops the generator."""
         items = 0
+        value = Location(node, 1, task.attempt)
         while items < self.items[task.task_id] and (task.rerun or items != self.read_max):
             object_id = return_id(task.task_id, items)
             if not task.rerun:
                 self.table.add_owned(object_id)
                 self.refs.append(object_id)
                 self.store(task, items, node)
-            elif self.logic.wants_item(task, items):
-                self.copies[node].add(object_id)
+            elif self.results.wants_item(task, items, 0):
+                self.copies[node].add(value.value_id(object_id))
             items += 1
-            if task.rerun and not self.logic.on_replayed(task, items - 1, Location(node, 1)):
+            if task.rerun and not self.results.on_replayed(task, items - 1, value, 0):
                 break
         if not task.rerun and items == self.read_max:
             task.forbid_retries()
+        if task.rerun:
+            self.results.on_returned(task, [], {}, items)
         del self.tasks[task.task_id]
         self.end(task, yielded=Yielded(items, items == self.items[task.task_id]))
 
     def store(self, task, index, node):
         object_id = return_id(task.task_id, index)
-        if task.attempt:
-            self.logic.on_reproduced(task, index)
+        value = Location(node, 1, task.attempt)
         if self.states.is_pending(object_id):
-            self.copies[node].add(object_id)
-            self.states.resolve(object_id, self.entries[object_id], Location(node, 1))
+            self.copies[node].add(value.value_id(object_id))
+            self.states.resolve(object_id, self.entries[object_id], value)
 
     def fail(self, task, error=None):
         del self.tasks[task.task_id]
@@ -183,8 +189,8 @@ class World:
             self.states.fail(object_id, self.entries[object_id], error)
         self.end(task, yielded=Yielded(0, False), error=error)
 
-    def end(self, task, **outcome):
-        self.logic.on_ended(task, 0.0, **outcome)
+    def end(self, task, error=None, **outcome):
+        self.logic.on_ended(task, 0.0, error=self.results.on_ended(task, error), **outcome)
         holds, task.pinned_ids = task.pinned_ids, ()
         self.table.remove_submitted(holds)
         self.flush()
@@ -212,7 +218,7 @@ class World:
                 if isinstance(freed, ReviewLineage):
                     self.logic.references.review(freed.object_id)
                 elif freed.entry.state is IN_STORE:
-                    self.logic.on_freed(freed.object_id, freed.entry.value.node_id)
+                    self.logic.on_freed(freed.object_id, freed.entry.value)
                 elif freed.object_id in self.logic.moved:
                     self.logic.on_freed(freed.object_id, None)
 
@@ -224,9 +230,11 @@ class World:
                 self.logic.search_again(object_ids)
             case effects.SearchCopies():
                 self.searches.append(effect)
-            case effects.FreeCopies(object_id, node_id):
-                for node in self.copies if node_id is None else [node_id]:
-                    self.copies[node].discard(object_id)
+            case effects.FreeValue(value_id, node_id):
+                self.copies[node_id].discard(value_id)
+            case effects.FreeEverywhere(object_id):
+                for values in self.copies.values():
+                    values -= {x for x in values if object_id_of(x) == object_id}
             case effects.Resubmit(task) if self.logic.on_submitting(task):
                 assert task.task_id not in self.tasks, "a task runs twice at once"
                 self.tasks[task.task_id] = task
@@ -239,7 +247,7 @@ class World:
         self.table.check()
         for task in self.tasks.values():
             assert all(x in self.entries for _, x in task.deps), "an argument of an unfinished task was freed"
-        searched = {x for search in self.searches for x in search.object_ids}
+        searched = {object_id_of(x) for search in self.searches for x in search.value_ids}
         for object_id in filter(self.states.is_pending, self.entries):
             assert object_id in searched or object_id[:16] in self.tasks, "nothing will resolve a pending object"
 

@@ -123,7 +123,7 @@ class Process:
             snapshot, _ = read_records(self.worker_id, msgspec.msgpack.decode(payload), False, 0)
         else:
             snapshot = pickle.loads(payload)
-        restore_objects(self.table, self.states, snapshot)
+        restore_objects(self.table, self.states, snapshot, {})
         self.rebuilding = Rebuilding(self.table, self.states, message.crashed, message.killed)
         self.generation = message.generation
         self.ready = True

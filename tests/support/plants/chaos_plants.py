@@ -105,7 +105,7 @@ def what_running_generators_lose_is_lost(_: str) -> None:
     from ftray.lineage.errors import no_lineage_error
     from ftray.lineage.reconstruction import Reconstruction
 
-    _patch(Reconstruction, "on_reproduced", lambda own, task, index: None)
+    _patch(Reconstruction, "prepare_for_value", lambda own, object_id, value: own._states.is_pending(object_id))
     _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))
 
 

@@ -19,7 +19,13 @@ def copy_hosts(cluster, ref):
     """The nodes that have a pinned copy."""
     object_id = ref if isinstance(ref, bytes) else ref.binary()
     running = [host for host in hosts(cluster) if host.running]
-    return [host for host in running if host.node.raylet.store.table.owner_of_primary(object_id) is not None]
+    return [host for host in running if has_primary(host, object_id)]
+
+
+def has_primary(host, object_id):
+    """Whether a node has a pinned copy of any attempt's value of an object."""
+    table = host.node.raylet.store.table
+    return any(map(table.owner_of_primary, table.later_values.all_of(object_id)))
 
 
 def expect_copies(cluster, ref, count):

@@ -1,27 +1,16 @@
-"""The owner's verdict on the results that a node reports after their worker has died."""
+"""What an owner does with the results that a node reports after their worker has died."""
 
 from __future__ import annotations
 
 from support.models.recovery_world import World
 
-from ftray.lineage.effects import Review
+from ftray.ids import value_id_of
 
 DEAD, RERUN = b"dead", b"rerun"
 
 
-class ReviewedWorld(World):
-    def __init__(self):
-        super().__init__()
-        self.reviews = []
-
-    def carry_out(self, effect):
-        if isinstance(effect, Review):
-            self.reviews.append(effect)
-        super().carry_out(effect)
-
-
 def test_a_report_that_overtakes_the_reply_of_a_rerun_waits_for_that_reply():
-    world = ReviewedWorld()
+    world = World()
     read, unread = world.call(DEAD, returns=2)
     world.kill(DEAD)
     assert not world.read(read)
@@ -29,9 +18,21 @@ def test_a_report_that_overtakes_the_reply_of_a_rerun_waits_for_that_reply():
     (rerun,) = world.tasks.values()
 
     # The worker has replied and exited. The owner still locates the unread result on the dead node.
-    world.logic.on_objects_moved([read, unread], b"", RERUN)
+    reported = {value_id_of(x, rerun.attempt) for x in (read, unread)}
+    world.copies[RERUN] |= reported
+    world.logic.on_objects_moved(sorted(reported), b"", RERUN)
     world.flush()
-    assert world.reviews == []
+    assert world.copies[RERUN] == reported
     world.run(rerun, RERUN)
-    assert world.reviews == [Review((read, unread), RERUN, confirmed=True)]
+    assert world.copies[RERUN] == reported
+    world.check_nothing_is_left()
+
+
+def test_a_reported_value_that_no_location_names_is_freed():
+    world = World()
+    (result,) = world.call(RERUN)
+    world.copies[RERUN].add(value_id_of(result, 1))
+    world.logic.on_objects_moved(sorted(world.copies[RERUN]), b"", RERUN)
+    world.flush()
+    assert world.copies[RERUN] == {result}
     world.check_nothing_is_left()

@@ -6,6 +6,7 @@ from support.pulling_node import OBJECT, SIZE, THERE, Node, in_node, node_fixtur
 
 from ftray.raylet.objects.transfers import Fetched
 from ftray.wire.messages import ReleaseObjects
+from ftray.wire.node_messages import CopiesFreed
 from ftray.wire.store_messages import RemoteLocation
 
 OWNER = b"owner"
@@ -18,7 +19,7 @@ async def test_an_object_that_is_freed_during_its_take_over_leaves_no_primary_co
     node.pulls.take_over({OBJECT: place}, lambda object_id, error: errors.append(error))
     await node.turn()
     (fetch,) = node.transfers.fetches
-    node.pulls.on_freed(OWNER, (OBJECT,), attempt=0)
+    node.pulls.on_freed(CopiesFreed(OWNER, (OBJECT,)))
     node.report(Fetched(fetch.number))
     assert errors == ["it was freed"]
     assert list(node.store.primaries()) == []

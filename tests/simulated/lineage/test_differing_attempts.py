@@ -1,0 +1,251 @@
+"""Each outcome of a task whose attempts give different values (`lineage/comparison.py`)."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from support.aimed_faults import isolation_of
+from support.processes import wait_until
+from support.simulation import QUICK_DEATHS, simulated
+
+import ftray
+from ftray import system
+from ftray.exceptions import AttemptsDifferError
+from ftray.util.state import list_cluster_events
+from ftray.worker.core import get_core
+
+LARGE = 120_000
+LIMIT_S = 60
+SPOT = {"resources": {"spot": 0.01}, "num_cpus": 0}
+STABLE = {"resources": {"stable": 0.01}, "num_cpus": 0}
+
+
+def attempt():
+    return ftray.get_runtime_context().get_attempt_number()
+
+
+def stamp(size=LARGE):
+    """A value that shows which attempt has made it."""
+    return attempt(), bytes(size)
+
+
+@ftray.remote(**SPOT)
+def draw():
+    return stamp()
+
+
+@ftray.remote(**SPOT, num_returns=2)
+def deal(count=2, size=LARGE):
+    return [stamp(size) for _ in range(count)]
+
+
+@ftray.remote(**SPOT)
+def origin(piece, seconds=0):
+    time.sleep(seconds)
+    return (ftray.get(piece[0]) if isinstance(piece, list) else piece)[0]
+
+
+def start(cluster):
+    cluster.add_node(1, {"stable": 1})
+    return cluster.add_node(1, {"spot": 1})
+
+
+def lose(cluster, node, *ready):
+    ftray.wait(list(ready), num_returns=len(ready), fetch_local=False)
+    cluster.kill_node(node)
+    return cluster.add_node(1, {"spot": 1})
+
+
+def get(refs):
+    return ftray.get(refs, timeout=LIMIT_S)
+
+
+def warnings(cluster):
+    return [line for line in cluster.world.sim.log if "returned a different value" in line]
+
+
+@simulated(nodes=0)
+def test_all_returns_are_replaced_together_if_none_was_used(cluster):
+    node = start(cluster)
+    large, small = ftray.remote(**SPOT, num_returns=2)(lambda: (stamp(), stamp(0))).remote()
+    lose(cluster, node, large)
+    assert [number for number, _ in get([small, large])] == [1, 1]
+
+
+@pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
+@simulated(nodes=0)
+def test_a_timing_beside_equal_data_is_no_difference(cluster, count):
+    node = start(cluster)
+    make = ftray.remote(**SPOT, num_returns=count + 1)(lambda: [stamp(20_000), *[bytes(LARGE)] * count])
+    timing, *blocks = make.remote()
+    assert get(timing)[0] == 0
+    lose(cluster, node, *blocks)
+    assert get(blocks) == [bytes(LARGE)] * count
+
+
+@pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
+@pytest.mark.parametrize("is_listed", [False, True])
+@simulated(nodes=0)
+def test_unseen_readers_run_again_even_if_their_results_are_small(cluster, count, is_listed):
+    node = start(cluster)
+    pieces = deal.options(num_returns=count).remote(count)
+    read = origin.options(**STABLE)
+    first = read.remote([pieces.pop()] if is_listed else pieces.pop())
+    doubled = ftray.remote(**STABLE)(lambda number, factor: number * factor).remote(first, ftray.put(2))
+    del first
+    lose(cluster, node, doubled)
+    assert get([doubled, read.remote(pieces.pop())]) == [2, 1]
+
+
+@simulated(nodes=0)
+def test_a_running_reader_starts_again(cluster):
+    node = start(cluster)
+    left, right = deal.remote()
+    slow = origin.options(**STABLE).remote(left, 5)
+    time.sleep(1)
+    lose(cluster, node, left)
+    assert get([slow, origin.remote(right)]) == [1, 1]
+
+
+@pytest.mark.parametrize("user", ["driver", "actor", "task without retries", "dropped task"])
+@simulated(nodes=0)
+def test_parts_of_two_attempts_are_never_combined(cluster, user):
+    node = start(cluster)
+    left, right = deal.remote()
+    if user == "driver":
+        used = origin.remote(left)
+        get(used)
+    elif user == "actor":
+        actor = ftray.remote(**STABLE)(type("Sink", (), {"take": lambda self, piece: None})).remote()
+        used = actor.take.remote(left)
+    else:
+        used = origin.options(max_retries=0 if "retries" in user else 3).remote(left)
+    lose(cluster, node, used)
+    if user == "dropped task":
+        del used
+    with pytest.raises(AttemptsDifferError, match=r"(?s)deal returned other values.*accept_differences") as caught:
+        get(right)
+    assert caught.value.function_name == "deal"
+    del caught
+
+
+@simulated(nodes=0)
+def test_a_sampler_may_accept_differences(cluster):
+    node = start(cluster)
+    left, right = deal.options(accept_differences=True).remote()
+    assert get(origin.remote(left)) == 0
+    lose(cluster, node, right)
+    assert get(right)[0] == 1
+
+
+@simulated(nodes=0)
+def test_a_single_value_changes_with_one_warning_and_an_event(cluster):
+    node = start(cluster)
+    refs = [draw.remote() for _ in range(2)]
+    assert get([origin.remote(ref) for ref in refs]) == [0, 0]
+    lose(cluster, node, *refs)
+    assert [number for number, _ in get(refs)] == [1, 1]
+    assert len(warnings(cluster)) == 1
+    wait_until(lambda: "draw gave another result" in str(list_cluster_events()), LIMIT_S, "the event")
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+@simulated(nodes=0, settings={**QUICK_DEATHS, "heartbeat_timeout_ms": 6_000})
+def test_a_differing_rerun_waits_for_a_suspect_node(cluster, comes_back):
+    node = start(cluster)
+    ref = draw.remote()
+    assert get(origin.remote(ref)) == 0
+    cluster.add_node(1, {"spot": 1})
+    outage = isolation_of(cluster, node)
+    outage.begin()
+    later = origin.options(**STABLE).remote(ref)
+    runs = get_core().reconstruction.references.runs
+    wait_until(lambda: any(run.waits_for for run in runs.values()), LIMIT_S, "the rerun waits")
+    if not comes_back:
+        cluster.kill_node(node)
+    outage.heal()
+    assert (get(later) == 0) == comes_back
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("changes", [False, True])
+@simulated(nodes=0)
+def test_progress_counts_only_for_the_argument_that_it_was_made_from(cluster, changes, is_listed):
+    @ftray.remote(**SPOT)
+    def train(data):
+        saved = ftray.load_progress(None)
+        ftray.save_progress(origin.__wrapped__(data))
+        time.sleep(0 if attempt() else 100)
+        return saved
+
+    node = start(cluster)
+    data = ftray.remote(**SPOT, accept_differences=True)(lambda: stamp() if changes else (0, bytes(LARGE))).remote()
+    result = train.remote([data] if is_listed else data)
+    wait_until(lambda: get_core().progress_keeper.slots, LIMIT_S, "a save")
+    time.sleep(0.1)
+    lose(cluster, node, data)
+    assert get(result) == (None if changes else 0)
+
+
+def crashing_items(size, differs_from):
+    for number in range(4):
+        yield number, number >= differs_from and attempt(), bytes(size)
+        if number == 2 and not attempt():
+            time.sleep(1)
+            system.kill(system.getpid(), 9)
+
+
+@pytest.mark.parametrize("size", [0, LARGE])
+@simulated(nodes=0, driver_cpus=1)
+def test_a_retry_replaces_unread_items_but_does_not_continue_other_ones(cluster, size):
+    def rest_after_one(differs_from, **options):
+        stream = ftray.remote(num_returns="streaming", **options)(crashing_items).remote(size, differs_from)
+        next(stream)
+        ftray.wait([stream.completed()])
+        return [get(ref)[:2] for ref in stream]
+
+    assert rest_after_one(2) == [(1, 0), (2, 1), (3, 1)]
+    assert rest_after_one(0, accept_differences=True) == [(1, 0), (2, 0), (3, 1)]
+    with pytest.raises(AttemptsDifferError, match="crashing_items yielded other items"):
+        rest_after_one(0)
+
+
+@pytest.mark.parametrize("size", [0, LARGE])
+@simulated(nodes=0, driver_cpus=1)
+def test_a_retry_replaces_yielded_returns_unless_one_was_seen(cluster, size):
+    make = ftray.remote(num_returns=4)(crashing_items)
+    assert [number for _, number, _ in get(make.remote(size, 0))] == [1] * 4
+    refs = make.remote(size, 0)
+    get(refs[0])
+    with pytest.raises(AttemptsDifferError):
+        get(refs[3])
+
+
+@simulated(nodes=0)
+def test_a_successor_compares_with_its_predecessors_digests(cluster):
+    @ftray.remote(**STABLE, max_calls=1)
+    def plan():
+        left, right = deal.remote()
+        ftray.get(origin.remote(left))
+        return [right]
+
+    node = start(cluster)
+    (right,) = get(plan.remote())
+    time.sleep(2)
+    lose(cluster, node, right)
+    with pytest.raises(AttemptsDifferError):
+        get(right)
+
+
+@simulated(nodes=0)
+def test_a_reader_of_the_previous_release_gets_a_value_under_its_objects_id(cluster):
+    @ftray.remote(**STABLE)
+    def read(box):
+        get_core().runtime.knows_value_ids = False
+        return ftray.get(box[0])[0], get_core().runtime.states.location(box[0].binary()).attempt
+
+    node = start(cluster)
+    ref = draw.remote()
+    lose(cluster, node, ref)
+    assert get(read.remote([ref])) == (1, 0)
