@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from ftray.chaos.programs import accounts, billing, drills
+from ftray.chaos.programs import accounts, billing, drills, shuffles
 
 IMPORTS = """\
 import asyncio  #? async
 import contextlib  #? own_group
 import itertools  #? endless
+import random  #? shuffles
 import time  #? sleep
 import zlib
 
@@ -162,6 +163,7 @@ def pass_box(step, box, padding=0):
     "accounts": accounts.SOURCE,
     "drills": drills.SOURCE,
     "billing": billing.SOURCE,
+    "shuffles": shuffles.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

@@ -428,6 +428,27 @@ class Billing(_Step, frozen=True):
     durable_dict: bool = False
 
 
+Dealer = Literal["returns", "yields", "stream", "dynamic", "split", "picks"]
+
+
+class Shuffle(_Step, frozen=True):
+    """Tasks deal rows to `count` partitions, in another way in each attempt (`shuffles.py`)."""
+
+    count: int = 2
+    padding: int = 0
+    mappers: int = 1
+    dealer: Dealer = "returns"
+    """How a mapper gives its pieces. With "split" and "picks" it returns one value, which other tasks divide."""
+    reduced_padding: int = 0
+    stages: int = 1
+    seeded: bool = False
+    """The attempts differ only in a timing that no task reads."""
+    listed: bool = False
+    """The reducers get their pieces as a list of references."""
+    reads: bool = False
+    """The driver gets the first partitions before the others are submitted."""
+
+
 Drill = Payroll | Backlog | Billing
 
 
@@ -459,6 +480,7 @@ Step = (
     | Inspect
     | Audit
     | Drill
+    | Shuffle
 )
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from ftray.chaos.programs import drills
+from ftray.chaos.programs import drills, shuffles
 from ftray.chaos.programs.durable_histories import DurableHistories
 from ftray.chaos.programs.expectations import NO_RAYLET, Expectations, Expected
 from ftray.chaos.programs.ledger import Ledger, Reading, is_reading
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from ftray.chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Step, Take
+from ftray.chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Shuffle, Step
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -101,6 +101,9 @@ class _Case:
             if isinstance(read, Drill):
                 yield from drills.check(read, outcome, self._faults)
                 continue
+            if isinstance(read, Shuffle):
+                yield from shuffles.check(read, self._program.shape, outcome, self._faults)
+                continue
             assert isinstance(read, Read)
             expected = Expected() if seen.issuperset(read.refs) else expectations[step]
             yield from self._check_read(read, outcome, expected, values.get(step), seen)
@@ -125,7 +128,7 @@ class _Case:
             yield Violation("value", step, f"{what} returned a value; allowed: {allowed}")
         elif value is None:
             yield from self._check_history(read, outcome)
-        elif outcome.value != value and not self._is_spliced(read, outcome.value, value):
+        elif outcome.value != value:
             yield Violation("value", step, f"{what} gave {outcome.value}, not {value} (length:checksum)")
         else:
             seen.update(name for name in read.refs if self._expectations.is_permanent(name))
@@ -137,20 +140,6 @@ class _Case:
         for step in [*reads, *(each.id for each in self._program.steps if is_reading(each))]:
             if step not in recorded and (end is None or step < end):
                 yield Violation("missing", step, "the read has no outcome")
-
-    def _is_spliced(self, read: Read, value: str, expected: str) -> bool:
-        """Whether a generator that cuts its data differently in each attempt was retried before its end.
-
-        A retry skips as many items as have arrived, so it repeats data if its items are smaller, and else omits some.
-        Items that are wrongly taken from a reconstruction have the opposite effect.
-        """
-        call = self._makers[read.refs[0]]
-        call = self._makers[call.target] if isinstance(call, Take) else call
-        size = value.partition(":")[0]
-        right = expected.partition(":")[0]
-        if not (isinstance(call, Call) and self._counts[call.id] > 1 and size.isdigit()):
-            return False
-        return call.recut * (int(size) - int(right)) > 0
 
     def _check_ran(self, read: Read) -> Iterator[Violation]:
         for name in read.refs:

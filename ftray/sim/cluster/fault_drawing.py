@@ -53,6 +53,9 @@ AT_MESSAGES = {
     Kind.MEMORY_FULL: 2,
 }  # fmt: skip
 MASS_LOSSES = {Kind.KILL_NODES: 4, Kind.KILL_GROUP: 2, Kind.PREEMPT_NODES: 2, Kind.PREEMPT_GROUP: 1.5}
+AT_SHUFFLES = {
+    Kind.KILL_NODE: 8, Kind.KILL_WORKER: 2, Kind.POWER_LOSS: 1, Kind.OUTAGE: 1.5, Kind.FREEZE_NODE: 1, Kind.DRAIN: 1,
+}  # fmt: skip
 AT_SAVES = {
     Kind.KILL_WORKER: 3, Kind.KILL_NODE: 2, Kind.POWER_LOSS: 1, Kind.FREEZE_NODE: 4, Kind.OUTAGE: 4, Kind.PARTITION: 2,
     Kind.HOLD: 1, Kind.DRAIN: 1,
@@ -137,6 +140,23 @@ def add_faults_at_billing(
         duration_ms = _draw_duration(rng, Kind.KILL_NODE) if kind in (Kind.KILL_NODE, Kind.KILL_DRIVER_NODE) else 0.0
         faults = (*faults, Fault(kind, "run", program.steps[-1].id, log_uniform(rng, 1, 80), duration_ms=duration_ms))
     return faults
+
+
+def add_faults_at_shuffle(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+) -> tuple[Fault, ...]:
+    """One fault hits the program's last step in a mapper or between its reducers. Others may hit the recovery."""
+    weights = {kind: AT_SHUFFLES[kind] for group in groups for kind in GROUPS[group] if kind in AT_SHUFFLES}
+    if not weights:
+        return faults
+    first, *others = rng.choices(list(weights), list(weights.values()), k=rng.choice((1, 1, 2, 3)))
+    step_id = program.steps[-1].id
+    if first == Kind.KILL_WORKER or rng.random() < 0.3:
+        aimed = Fault(first, "run", step_id, log_uniform(rng, 10.0, 100.0), duration_ms=_draw_duration(rng, first))
+    else:
+        aimed = Fault(first, "pause", step_id, duration_ms=_draw_duration(rng, first))
+    later = [Fault(x, "rerun", 0, log_uniform(rng, 5.0, 100.0), duration_ms=_draw_duration(rng, x)) for x in others]
+    return (*faults, aimed, *later)
 
 
 def add_faults_at_accounts(

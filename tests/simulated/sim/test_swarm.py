@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape, library, render
-from ftray.chaos.programs.steps import Actor, Arg, Backlog, Billing, Call, Drop, Pause, Payroll, Read, Where
+from ftray.chaos.programs.steps import Actor, Arg, Backlog, Billing, Call, Drop, Pause, Payroll, Read, Shuffle, Where
 from ftray.config import config_from
 from ftray.durable.log.similarity import Similarity
 from ftray.memory.node import monitor as memory_monitor
@@ -230,6 +230,15 @@ def test_a_drill_finds_the_mistake_that_it_is_for(monkeypatch, step, target, mis
     passed(scenario([step]))
     monkeypatch.setattr(f"ftray.{target}", mistake)
     assert symptom in run_scenario(scenario([step])).message
+
+
+@pytest.mark.parametrize("dealer", ["returns", "yields", "dynamic", "split"])
+def test_a_shuffle_loses_rows_unless_attempts_are_compared(dealer):
+    steps = [Shuffle(1, padding=110_000, mappers=2, dealer=dealer)]
+    fault = Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0)
+    passed(scenario(steps, fault, pause_ms=50.0))
+    uncompared = run_scenario(scenario(steps, fault, pause_ms=50.0, settings={"compare_attempts": 0}))
+    assert "has lost the rows" in uncompared.message
 
 
 @pytest.mark.parametrize("kind", [FaultKind.KILL_DRIVER, FaultKind.KILL_DRIVER_NODE])
