@@ -76,6 +76,7 @@ def method(*functions: Any, **options: Any) -> Any:
     - `num_returns` (int, `"streaming"` or `"dynamic"`; default: 1, or `"streaming"` for a generator): the number of
       results, each with its own reference.
     - `max_task_retries` (int; default: the actor's): how often the call is retried after the actor's process dies.
+    - `accept_differences` (bool; default: `False`): as for a task.
     - `retry_exceptions` (bool or list of types; default: `False`): the method's exceptions that also cause a retry.
     - `concurrency_group` (str; default: the default group): one of the actor's `concurrency_groups` to run in.
     - `read_only` (bool; default: `False`): a durable actor saves nothing after such a call. `.options` cannot set this.

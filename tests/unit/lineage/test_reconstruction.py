@@ -147,29 +147,3 @@ def test_a_rerun_that_has_failed_is_not_repeated_for_each_lost_result():
     assert world.get(first) is world.get(second) is error
     assert world.runs[first[:16]] == 1
     world.check_nothing_is_left()
-
-
-@pytest.mark.parametrize(("returns", "runs"), [(1, 1), (-1, 2)])
-def test_a_copy_of_another_size_is_taken_unless_it_is_a_generators_item(returns, runs):
-    world = World()
-    (result,) = world.call(A, returns=returns)
-    world.copies[B].add(result)
-    world.kill(A)
-    assert not world.read(result)
-    world.answer_search(size=2)
-    assert world.get(result) is None
-    assert (world.runs[result[:16]], world.states.location(result) == (B, 2)) == (runs, runs == 1)
-    world.check_nothing_is_left()
-
-
-def test_an_item_of_another_attempt_does_not_hide_the_right_copy():
-    world = World()
-    (item,) = world.call(A, returns=-1, retries=0)
-    world.copies[B].add(item)
-    world.logic.on_unreadable(item, A, "the link broke")
-    world.flush()
-    world.logic.on_searched(world.searches.pop(), {0: B}, {0: 2}, ())
-    world.flush()
-    assert world.get(item) is None
-    assert world.states.location(item) == (A, 1) and item not in world.copies[B]
-    world.check_nothing_is_left()

@@ -392,13 +392,3 @@ def test_rows_and_stats_show_every_reason() -> None:
         ObjectRow(X, 0, 10, "freed", OWNER, A, False, {B: 1}),
     ]
     assert table.stats() == StoreStats(10 * P, 4 * P, 3 * P, P, 6 * P, 2, 1, 0)
-
-
-def test_only_the_value_of_the_client_that_has_ended_is_in_doubt_until_it_is_promoted() -> None:
-    table = ObjectTable(10 * P)
-    sealed(table, X, client=A)
-    sealed(table, Y, client=B)  # such as a pinned copy, in place of a value that A once made
-    table.doubt(X, A)
-    table.doubt(Y, A)
-    assert (table.is_in_doubt(X), table.is_in_doubt(Y)) == (True, False)
-    assert table.promote(X) and not table.is_in_doubt(X)

@@ -1,0 +1,30 @@
+"""The running digest of a generator's items against lists of all items."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ftray.tasks.delivered_items import DeliveredItems
+from ftray.wire.messages import INLINE, TaskYield, Value
+
+
+def item(attempt, index):
+    return TaskYield(b"task", attempt, index, Value(INLINE, 1))
+
+
+@given(st.integers(1, 150), st.data())
+def test_a_difference_shows_before_the_retry_passes_the_reader(count, data):
+    changed = data.draw(st.integers(0, count))
+    taken = data.draw(st.integers(0, count))
+    pace = data.draw(st.integers(0, 3))
+    delivered = DeliveredItems()
+    for index in range(count):
+        delivered.add(item(0, index), b"a", min(index, taken))
+    for index in range(count):
+        taken = min(count, taken + pace)
+        expected = changed <= index and index >= taken - 1
+        assert delivered.differs(item(1, index), b"b" if index == changed else b"a", taken) == expected
+        if expected:
+            return
+    assert changed == count
