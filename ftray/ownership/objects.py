@@ -21,7 +21,7 @@ from ftray.ids import value_id_of
 
 if TYPE_CHECKING:
     from ftray.ownership.reference_types import Entry
-    from ftray.wire.values import Value
+    from ftray.wire.messages import Value
 
 
 class ObjectState(enum.Enum):

@@ -161,7 +161,7 @@ class StoreService:
         self._run_effects()
 
     def with_other_values(self, value_ids: Iterable[bytes]) -> list[bytes]:
-        """These value ids, and those of all other attempts' values of the same objects that may be here."""
+        """Adds the ids of the other values that this store may have of the same objects."""
         later = self.table.later_values
         return list(dict.fromkeys(each for x in value_ids for each in (x, *later.all_of(object_id_of(x)))))
 

@@ -32,7 +32,7 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import UsageTypeError
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import digest_of, has_padding, sample_of
+from ftray.serialization.digests import ARBITRARY_BYTES_FROM, digest_of, has_arbitrary_bytes, sample_of
 from ftray.tasks.streams import Window, item_id
 from ftray.wire.messages import DYNAMIC, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
@@ -314,7 +314,7 @@ class GeneratorRunner:
             yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
             if refs or not run.is_compared:
                 yielded.value.digest = UNCOMPARED
-            elif serialized.buffers and has_padding(serialized):
+            elif size >= ARBITRARY_BYTES_FROM and has_arbitrary_bytes(serialized):
                 yielded.value.digest = digest_of(serialized)
         else:
             data = b""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from ftray.serialization.codec import HUGE_BYTES, Serialized
-from ftray.serialization.digests import digest_of, has_padding
+from ftray.serialization.digests import digest_of, has_arbitrary_bytes
 from ftray.store.containers import checksums_in, container_bytes, parts_of
 from ftray.wire.task_messages import SLICED, SLICES_MIN
 
@@ -32,7 +32,8 @@ class Container(Serialized):
     def digests(self) -> list[int]:
         """The digest of each return. Most are the checksums that the table needs anyway."""
         checksums = checksums_in(self.first_part or bytes(self.chunks()[0]))
-        return [digest_of(x) if x and has_padding(x) else checksum for x, checksum in zip(self.returns, checksums)]
+        pairs = zip(self.returns, checksums)
+        return [digest_of(x) if x and has_arbitrary_bytes(x) else checksum for x, checksum in pairs]
 
     def _parts(self) -> Iterator[tuple[int, bytes]]:
         return parts_of((b"" if each is None else each.to_bytes() for each in self.returns), len(self.returns))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import namedtuple
+
 import numpy as np
 import pytest
 
@@ -38,3 +40,10 @@ def test_a_digest_covers_each_byte_and_a_sample_notices_another_order():
     edited[1_234] = 0
     assert digest_of(serialize(rows)) != digest_of(serialize(edited))
     assert sample_of(serialize(rows.copy())) == sample_of(serialize(rows)) != sample_of(serialize(np.roll(rows, 1)))
+
+
+def test_the_id_of_a_class_that_a_task_defines_does_not_count():
+    def rows(text):
+        return digest_of(serialize([namedtuple("Row", "checksum")(text * 32)]))
+
+    assert rows("a") == rows("a") != rows("b")
