@@ -18,7 +18,7 @@ from __future__ import annotations
 import enum
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -49,7 +49,7 @@ TRACKED_MIN = 100_000
 """Beyond this number of ended tasks, those without live results are forgotten."""
 
 
-class Phase(enum.Enum):
+class Phase(enum.StrEnum):
     OPEN = "a crash would run the task again"
     KEEPING = "its results are being kept at their owner"
     RECORDED = "the log has its results"
@@ -157,11 +157,12 @@ class UsedResults:
         if task is None or task_id in self.ended:
             return
         self.ended[task_id] = task
-        entries = [self._runtime.entries[x] for x in task.result_ids]
-        size_bytes = _size_of(entries)
-        if task.is_passed and task.phase is Phase.OPEN and not any(entry.state is FAILED for entry in entries):
+        is_open = task.phase is Phase.OPEN
+        entries = self._runtime.entries
+        if task.is_passed and is_open and not any(entries[x].state is FAILED for x in task.result_ids):
             return  # Its results are about to be recorded.
-        if task.phase is Phase.OPEN and size_bytes <= READ_BYTES_MAX and _are_data(entries):
+        size_bytes = _size_if_data(map(entries.__getitem__, task.result_ids))
+        if is_open and 0 < size_bytes <= READ_BYTES_MAX:
             self.readable[task] = size_bytes
             self._readable_bytes += size_bytes
             while self._readable_bytes > READ_BYTES_MAX:
@@ -240,7 +241,7 @@ class UsedResults:
         if not entries or FAILED in states:
             return
         is_whole = len(entries) == len(task.result_ids) and (task.is_retriable or PENDING not in states)
-        if self._reserve(task, _size_of(entries)):
+        if self._reserve(task, sum(map(_size_of, entries))):
             if not is_whole:
                 self._write(task, ())  # The next run can only warn.
             elif states == {INLINE} and not any(map(_has_references, entries)):
@@ -304,17 +305,20 @@ class UsedResults:
         self.ended.pop(task.task_id, None)
         self._recorded_bytes -= task.recorded_bytes
         self._release(task)
-        self._commits.release(task.kept)
-        task.kept = []
+        if task.kept:
+            self._commits.release(task.kept)
+            task.kept = []
 
 
 def _mark_committed(task: _Task) -> None:
     task.is_committed = True
 
 
-def _size_of(entries: list[Entry]) -> int:
-    inline_bytes = sum(len(entry.value) for entry in entries if entry.state is INLINE)
-    return CALL_BYTES + inline_bytes + sum(location.size for location in filter(None, map(location_of, entries)))
+def _size_of(entry: Entry) -> int:
+    if entry.state is INLINE:
+        return CALL_BYTES + len(entry.value)
+    location = location_of(entry)
+    return CALL_BYTES + (0 if location is None else location.size)
 
 
 def _has_references(entry: Entry) -> bool:
@@ -322,8 +326,12 @@ def _has_references(entry: Entry) -> bool:
     return bool(entry.contains) if entry.owner is None else b"load_ref" in bytes(entry.value)
 
 
-def _are_data(entries: list[Entry]) -> bool:
-    """Whether results are worth holding: they hold no other objects, and are neither errors nor all None."""
-    if any(entry.state is FAILED or entry.contains for entry in entries):
-        return False
-    return any(entry.value != NONE_PICKLED for entry in entries)
+def _size_if_data(entries: Iterable[Entry]) -> int:
+    """Returns the size of results, or 0 if they are not worth holding: they are errors or None, or hold objects."""
+    size_bytes = 0
+    for entry in entries:
+        if entry.state is FAILED or entry.contains:
+            return 0
+        if entry.value != NONE_PICKLED:
+            size_bytes += _size_of(entry)
+    return size_bytes

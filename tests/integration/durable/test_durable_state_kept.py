@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
 import pytest
 from support.processes import environ_without_settings
+
+import ftray
 
 pytestmark = pytest.mark.heavy
 
@@ -57,3 +60,26 @@ def test_views_and_sentinels_survive_a_restart_and_the_driver_sees_each_warning_
     expected = ["global SEEN", "class attribute Server.calls", "thread runs Server.flush", "task runs Server.tick"]
     assert len(warnings) == len(expected), done.stderr
     assert all(any(text in line for line in warnings) for text in expected), done.stderr
+
+
+@pytest.mark.usefixtures("session")
+def test_a_lock_that_a_background_task_holds_is_free_after_a_crash():
+    @ftray.remote(durable=True, max_concurrency=1)
+    class Crawler:
+        def __init__(self):
+            self.lock = asyncio.Lock()
+
+        async def fetch(self, seconds):
+            async with self.lock:
+                await asyncio.sleep(seconds)
+
+        async def crawl(self):
+            fetched = await asyncio.gather(self.fetch(0), self.fetch(0))
+            background = asyncio.create_task(self.fetch(3600))
+            await asyncio.sleep(0)
+            return len(fetched), self.lock.locked(), background.done()
+
+    crawler = Crawler.remote()
+    for _ in range(2):
+        assert ftray.get(crawler.crawl.remote(), timeout=30) == (2, True, False)
+        ftray.kill(crawler, no_restart=False)
