@@ -27,6 +27,7 @@ STATE_ALLOWANCE = 300
 """What each result adds to its function's budget, and each call to that of each attribute."""
 REPORT_WORK = 40
 """The work of reporting one result."""
+ATTRIBUTES_MAX = 100
 
 
 def is_replayed(spec: ActorCreation, cls: type | None) -> bool:
@@ -77,39 +78,41 @@ class RepeatRecorder(TaskObserver):
 
     def on_task_started(self, message: Push) -> None:
         if (instance := self._instances.get(system.getpid())) is not None:
-            self._read_before(instance())
+            self._read_before(instance(), replayed=False)
 
     def on_task_ran(self, message: Push, started_s: float, failed: bool) -> None:
         if (instance := self._instances.get(system.getpid())) is not None and not isinstance(message, PushTask):
             self._report_change(message.task_id, message.method, instance(), replayed=False)
 
     def on_replay_started(self, instance: object) -> None:
-        self._read_before(instance)
+        self._read_before(instance, replayed=True)
 
     def on_replay_ended(self, task_id: bytes, method: str, instance: object) -> None:
         self._report_change(task_id, method, instance, replayed=True)
 
-    def _read_before(self, instance: object) -> None:
-        pid = system.getpid()
-        self._before[pid] = {
-            name: self._digest((pid, name), value) if self._can_afford((pid, name), STATE_ALLOWANCE) else None
-            for name, value in _state_of(instance).items()
-        }
+    def _read_before(self, instance: object, replayed: bool) -> None:
+        before: Digests = {}
+        for name, value in _state_of(instance).items():
+            account = self._callee(), name, replayed
+            before[name] = self._digest(account, value) if self._can_afford(account, STATE_ALLOWANCE) else None
+        self._before[system.getpid()] = before
 
     def _report_change(self, task_id: bytes, method: str, instance: object, replayed: bool) -> None:
-        pid = system.getpid()
-        if (before := self._before.pop(pid, None)) is None:
+        if (before := self._before.pop(system.getpid(), None)) is None:
             return
         after: Digests = {}
         for name, value in _state_of(instance).items():
-            is_read = before[name] is not None if name in before else self._can_afford((pid, name), STATE_ALLOWANCE)
-            after[name] = self._digest((pid, name), value) if is_read else None
+            account = self._callee(), name, replayed
+            is_read = before[name] is not None if name in before else self._can_afford(account, STATE_ALLOWANCE)
+            after[name] = self._digest(account, value) if is_read else None
         self._emit(StateChange(self._callee(), task_id, method, before, after, replayed))
 
 
 def _state_of(instance: object) -> dict[str, Any]:
     """The attributes that are saved. A set counts as a set, even if `__getstate__` saves it as a list."""
     saved = saved_attributes(instance)
+    if len(saved) > ATTRIBUTES_MAX:  # The state is a table of data, whose entries share one budget.
+        return {"self": saved}
     for name, value in getattr(instance, "__dict__", {}).items():
         if type(value) is set and type(saved.get(f"self.{name}")) in (list, tuple):
             saved[f"self.{name}"] = value
