@@ -14,7 +14,7 @@ import marshal
 import sys
 from collections.abc import Collection
 from hashlib import blake2b
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from pickle import PickleBuffer
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
@@ -113,4 +113,5 @@ def _reduced(value: Any) -> object:
     if isinstance(reduced, str):
         return reduced
     _, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
-    return arguments, state, list(items or ()), dict(pairs or ())
+    too_many = WORK_MAX * SCALARS_PER_UNIT  # A value with this many items gets no digest anyway.
+    return arguments, state, list(islice(items or (), too_many)), dict(islice(pairs or (), too_many))

@@ -16,6 +16,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from ftray.chaos.evidence.own_code import is_users, is_users_module
+from ftray.util.durable_dict import DurableDict
 
 VISITED_MAX = 300
 ITEMS_MAX = 500
@@ -53,6 +54,10 @@ def digest(value: object) -> int:
                 items = dict.items(each) if base is dict else base.__iter__(each)
                 taken = [item for item, _ in zip(items, budget)] if depth < DEPTH_MAX else []
                 return base.__len__(each), *(reduced(item, depth + 1) for item in taken)
+        if issubclass(kind, DurableDict):  # Its own methods would mark the entries as touched.
+            entries = _attributes(each)["_entries"].by_key
+            first = [(entry.key, entry.value) for entry in itertools.islice(entries.values(), ITEMS_MAX // 4)]
+            return len(entries), reduced(first, depth)
         if kind.__module__ in ("builtins", "array", "numpy"):
             with suppress(TypeError, ValueError), memoryview(each) as view:
                 return view.tobytes() if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ftray.chaos.evidence import variables
 from ftray.chaos.evidence.digests import WORK_MAX, digest_of
 from ftray.chaos.evidence.repeats import RepeatRecorder
 from ftray.chaos.verdicts import repeats
@@ -15,6 +16,7 @@ from ftray.chaos.verdicts.diagnosis import Callee, Finding, Hit
 from ftray.chaos.verdicts.facts import Fact, Facts
 from ftray.chaos.verdicts.judge import Judge, Trial
 from ftray.chaos.verdicts.observation import EMPTY, Observation, content_of
+from ftray.util import DurableDict
 from ftray.wire.messages import PushActorTask, PushTask
 
 RESTART = Hit("the driver was killed", driver=True)
@@ -126,6 +128,11 @@ def test_digests_ignore_order_sharing_and_layout() -> None:
     digests = [{digest_of(value)[0] for value in group} for group in groups]
     assert [len(each) for each in digests] == [1] * len(groups)
     assert len(set.union(*digests) - {None}) == len(groups)
+
+
+@pytest.mark.parametrize("digest", [variables.digest, lambda value: digest_of(value)[0]])
+def test_the_entries_of_a_durable_dict_count(digest) -> None:
+    assert digest(DurableDict(a=[1])) == digest(DurableDict(a=[1])) != digest(DurableDict(a=[2]))
 
 
 def test_a_huge_or_unreadable_value_has_no_digest() -> None:
