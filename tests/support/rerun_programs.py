@@ -72,3 +72,16 @@ assert ftray.get(sample.remote()) < 1
 board = Board.remote()
 print([ftray.get(board.take.remote(f"page {n}")) for n in range(6)])
 """
+
+SHUFFLED_ITEMS = """
+import random, time, ftray
+
+@ftray.remote
+def deal():
+    for row in random.sample(range(20), 20):
+        time.sleep(0.01)
+        yield row
+
+ftray.init(num_cpus=1)
+print(sorted(ftray.get(ref) for ref in deal.remote()))
+"""

@@ -128,7 +128,7 @@ class Recorder(TaskObserver):
 
     def on_task_submitted(self, task: TaskRecord) -> None:
         self.add("task", self._name_of(task))
-        if getattr(task.options, "accept_differences", False):
+        if task.options.accept_differences:
             self.add("sampler", callee=self._name_of(task))
 
     def on_checkpointed_call(self, task: TaskRecord) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.processes import ROOT
-from support.rerun_programs import DETACHED_TOTAL, LOGGED_CALLS, REPORTING_TASKS
+from support.rerun_programs import DETACHED_TOTAL, LOGGED_CALLS, REPORTING_TASKS, SHUFFLED_ITEMS
 
 from ftray.chaos.record import Run, decode
 
@@ -208,4 +208,11 @@ def test_a_replay_that_reads_the_clock_is_found(tmp_path: Path) -> None:
 def test_a_deterministic_replay_holds_and_a_harmless_sampler_is_only_named(tmp_path: Path) -> None:
     _, printed = chaos(tmp_path, LOGGED_CALLS, "job.py", "--duration", "1")
     for words in ("All checks held", "Attempts of sample returned different", "Replays restored the state of Board"):
+        assert words in last_line(printed), printed
+
+
+@pytest.mark.long
+def test_a_generator_whose_retry_yields_other_items_is_named(tmp_path: Path) -> None:
+    _, printed = chaos(tmp_path, SHUFFLED_ITEMS, "job.py")
+    for words in ("Culprit: task deal", "attempts of deal differ", "accept_differences=True"):
         assert words in last_line(printed), printed

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.rerun_programs import DETACHED_TOTAL, LOGGED_CALLS, REPORTING_TASKS
+from support.rerun_programs import DETACHED_TOTAL, LOGGED_CALLS, REPORTING_TASKS, SHUFFLED_ITEMS
 
 import ftray.sim
 from ftray.sim.user import api
@@ -83,3 +83,9 @@ def test_a_deterministic_replay_holds_and_a_harmless_sampler_is_only_named() -> 
     assert result.ok
     for words in ("Attempts of sample returned different values", "Replays restored the state of Board"):
         assert words in result.report.headline
+
+
+def test_a_generator_whose_retry_yields_other_items_is_named() -> None:
+    (failure,) = simulate(SHUFFLED_ITEMS).failures
+    assert failure.culprit == "task deal" and "AttemptsDifferError" in failure.message
+    assert "attempts of deal differ" in failure.remedy and "accept_differences=True" in failure.remedy
