@@ -47,6 +47,7 @@ def test_a_driver_that_adds_to_a_detached_total_again_is_told_to_use_keys() -> N
     assert not Path("saved").exists()
 
 
+@pytest.mark.long
 def test_keyed_calls_hold_although_the_restarted_driver_starts_with_other_output() -> None:
     result = simulate(DETACHED_TOTAL, "keyed", seeds=3)
     assert result.ok and {check.verdict for check in result.report.checks} == {"held"}
