@@ -197,6 +197,7 @@ def test_tasks_that_wrote_to_a_lost_durable_actor_run_again_after_a_restart(tmp_
     assert run.outcome == "held" and "killed and restarted in 2 runs" in last_line(printed), printed
 
 
+@pytest.mark.long
 def test_a_replay_that_reads_the_clock_is_found(tmp_path: Path) -> None:
     run, printed = chaos(tmp_path, LOGGED_CALLS, "job.py", "--", "clock")
     assert run.exit_code == 1, printed

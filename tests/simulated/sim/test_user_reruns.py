@@ -72,7 +72,6 @@ def test_skipped_calls_of_an_ordinary_actor_are_found() -> None:
     assert failure.culprit == "task load" and "a new Totals lacks their calls of Totals.put" in failure.remedy
 
 
-@pytest.mark.long
 def test_a_replay_that_reads_the_clock_fails_although_the_output_is_the_same() -> None:
     (failure,) = simulate(LOGGED_CALLS, "clock").failures
     assert (failure.kind, failure.culprit) == ("state", "actor Board")
