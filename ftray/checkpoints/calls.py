@@ -377,7 +377,7 @@ class CheckpointedCalls:
         self._tracer.on_subtask(task_id, site, footprint)
 
     def _record_of(self, call: Call, payloads: list[bytes], sent: list[Footprint]) -> Record:
-        record = results.record_of(payloads)
+        record = results.record_of(payloads, (*call.function.classes, *call.classes))
         record.footprint = b""
         if sent:
             call.footprint = footprint = footprints.for_record(sent)

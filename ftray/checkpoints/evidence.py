@@ -41,6 +41,7 @@ _OF_THE_SESSION = re.compile(
 """Variables that count only if the user's own code reads them."""
 _NAMES_VARIABLE = re.compile(r"[A-Z][A-Z0-9_]+")
 _LISTING = frozenset(("iter_modules", "walk_packages", "listdir", "scandir", "glob", "iterdir"))
+_NATIVE_CALLS = frozenset(("ctypes", "subprocess", "multiprocessing", "ProcessPoolExecutor", "system", "popen"))
 _LOCAL_TIME = frozenset(
     ("astimezone", "ctime", "fromtimestamp", "localtime", "mktime", "now", "strftime", "timestamp", "today", "tzname")
 )
@@ -55,6 +56,8 @@ class Uses(msgspec.Struct):
     notes: set[Note] = set()
     reach: Reach | None = None
     """What it could reach at the last report."""
+    may_read_unseen: bool = True
+    """It uses an installed package or another program, which can read files without audit events."""
 
 
 class Evidence(msgspec.Struct, omit_defaults=True):
@@ -113,6 +116,8 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
         roots["sys", "modules"] = False
     _close_over(reach, watcher, loaded, roots, notes)
     uses.reach = reach
+    words = uses.words | reach.attributes | reach.packages
+    uses.may_read_unseen = not (reach.packages.isdisjoint(view.places) and words.isdisjoint(_NATIVE_CALLS))
     if len(notes) > NOTES_MAX:
         return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
     evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)

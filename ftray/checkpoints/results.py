@@ -5,7 +5,7 @@ Role: shell; it reads cloudpickle's table of classes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from xxhash import xxh3_128_digest
 
@@ -25,7 +25,8 @@ def is_storable(pickled: bytes) -> bool:
     return b"ftray." not in pickled or not any(name in pickled for name in _SESSION_BOUND)
 
 
-def record_of(payloads: Sequence[bytes]) -> Record:
+def record_of(payloads: Sequence[bytes], classes: Sequence[type] = ()) -> Record:
+    """`classes` are those in the call's code and arguments."""
     values: list[bytes | Large] = []
     ids: list[str] = []
     for payload in payloads:
@@ -35,11 +36,11 @@ def record_of(payloads: Sequence[bytes]) -> Record:
         stub = stub_in(payload)
         values.append(payload if stub is None else stub.large)
         ids += class_ids.ids_in(payload) if stub is None else stub.class_ids
-    return Record(values, class_ids.known_names(ids) if ids else {})
+    return Record(values, class_ids.known_names(ids, classes) if ids else {})
 
 
 def payloads_of(
-    record: Record, classes: Iterable[type], job: Job, function: str, owner: Address, object_ids: Sequence[bytes]
+    record: Record, classes: Sequence[type], job: Job, function: str, owner: Address, object_ids: Sequence[bytes]
 ) -> list[bytes]:
     """The values of the objects. `classes` are those in the call's code and arguments."""
     ids = class_ids.current_ids(record.classes, classes) if record.classes else {}

@@ -131,6 +131,9 @@ class Witness:
             known = account.reaches[names, places] = can_reach(account.uses, names, places)
         return known
 
+    def may_read_unseen(self, source: Source) -> bool:
+        return self._accounts[source.name].uses.may_read_unseen
+
     def _send(self, account: _Account) -> None:
         account.reaches.clear()
         try:

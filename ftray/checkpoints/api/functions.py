@@ -450,7 +450,7 @@ class Runner:
         trace = None
         if self.site and context is not None and (ticket > 0 or has_traced_parent(context)):
             core.on_actor_call = on_actor_call
-            trace = Trace(context, self.__qualname__, self.site, self._reaches)
+            trace = Trace(context, self._label, self.site, self)
         result = None
         goes_on = False
         outer = self._enter(tracer)
@@ -469,7 +469,7 @@ class Runner:
         finally:  # A caller may also use the error.
             self._leave(tracer, outer)
             if not goes_on:
-                tracer.end(self.__qualname__, trace, result)
+                tracer.end(self._label, trace, result)
 
     def _enter(self, tracer: Tracer) -> tuple[Any, Source | None]:
         """Marks the function as running. Returns what ran before, since tasks are nested in local mode."""
@@ -489,7 +489,15 @@ class Runner:
             else:
                 witness.report(self._source)
 
-    def _reaches(self, cache: Cache) -> bool:
+    @cached_property
+    def _label(self) -> str:
+        """Identifies the function in this process. Lambdas share their name."""
+        return f"{self.__qualname__} {id(self._function)}"
+
+    def may_read_unseen(self) -> bool:
+        return self._witness is None or self._source is None or self._witness.may_read_unseen(self._source)
+
+    def reaches(self, cache: Cache) -> bool:
         if self._witness is None or self._source is None:
             return False
         return self._witness.reaches(self._source, cache.names, cache.places)
@@ -512,7 +520,7 @@ class Runner:
                         tracer.flush(trace)
                     yield item.pop()
         finally:
-            tracer.end(self.__qualname__, trace, None)
+            tracer.end(self._label, trace, None)
 
     def _storable(self, core: Core, checkpoints: Checkpoints, result: Any) -> Any:
         """The result of a checkpointed call, with stubs in place of its large values."""

@@ -47,6 +47,8 @@ class Cache(NamedTuple):
     places: frozenset[Place]
     function: str
     """The task that has filled the cache; empty for an import."""
+    has_arguments: bool
+    """The files were among that task's arguments. Other calls of its function name their own, and do not inherit."""
 
 
 class _Holder(NamedTuple):
@@ -70,7 +72,7 @@ class _Reads:
 class CachedFiles:
     def __init__(self, roots: Roots) -> None:
         self._roots = roots
-        self._reads: dict[Stack, _Reads] = {}
+        self._reads: dict[tuple[Stack, bool], _Reads] = {}
         self._trials: Counter[Stack] = Counter()
         self._written: set[bytes] = set()
         self.caches: dict[Cache, dict[File, None]] = {}
@@ -78,15 +80,15 @@ class CachedFiles:
     def examines(self, origin: Origin) -> bool:
         return bool(origin.frames) and self._trials.get(_stack_of(origin), 0) < TRIALS_MAX
 
-    def add(self, access: Access, origin: Origin, function: Any) -> None:
+    def add(self, access: Access, origin: Origin, function: Any, is_argument: bool) -> None:
         """`function` is that of the running task, whose closure and defaults can hold files too."""
         stack = _stack_of(origin)
-        reads = self._reads.get(stack)
+        reads = self._reads.get((stack, is_argument))
         writes = access.use in (Use.WRITE, Use.APPEND)
         if reads is None:
             statement = _place_of(origin.frames[-1]) if origin.is_import else None
             holders = [] if writes else _holders(origin, function)
-            reads = self._reads[stack] = _Reads(TaskFiles(self._roots, time.time()), holders, statement)
+            reads = self._reads[stack, is_argument] = _Reads(TaskFiles(self._roots, time.time()), holders, statement)
         if len(reads.paths) <= CACHED_MAX:
             reads.paths.add(access.path)
             reads.files.add(access)
@@ -95,19 +97,20 @@ class CachedFiles:
 
     def settle(self, function: str, has_ended: bool) -> None:
         """Decides which of the running task's reads have filled a cache."""
-        for stack, reads in list(self._reads.items()):
+        for (stack, has_arguments), reads in list(self._reads.items()):
             changed = [each for each in reads.holders if _shape(each.variables.get(each.name)) != each.shape]
             places = {each.place for each in changed} | ({reads.statement} if reads.statement else set())
             if places:
                 names = frozenset(name for each in changed for name in _names_of(each))
-                files = self.caches.setdefault(Cache(names, frozenset(places), "" if reads.statement else function), {})
+                cache = Cache(names, frozenset(places), "" if reads.statement else function, has_arguments)
+                files = self.caches.setdefault(cache, {})
                 if len(files) <= CACHED_MAX:
                     files.update((x, None) for x in reads.files.take(()).files if x.name not in self._written)
                 self._trials[stack] = 0 if len(files) <= CACHED_MAX else TRIALS_MAX
             elif has_ended:
                 self._trials[stack] += 1
             if has_ended or reads.statement:
-                self._reads.pop(stack, None)
+                self._reads.pop((stack, has_arguments), None)
         if has_ended:
             self._written.clear()
 

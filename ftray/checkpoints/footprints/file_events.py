@@ -24,6 +24,7 @@ from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_
 from ftray.checkpoints.footprints.records import Kind
 from ftray.checkpoints.footprints.task_files import Access, Use
 from ftray.checkpoints.watching import is_import
+from ftray.worker.runtime.interrupts import WRAPPER_CODE
 
 PATTERNS_MAX = 16
 _EXPANDED = "ftray.expanduser"
@@ -54,7 +55,7 @@ def _hook(event: str, arguments: tuple[Any, ...]) -> None:
         try:
             if (origin := _origin(sys._getframe(1))) is not None:
                 _handlers[event](origin, *arguments)
-        except (OSError, ValueError, TypeError, LookupError, RuntimeError):
+        except (OSError, ValueError, TypeError, LookupError, AttributeError, RuntimeError):
             pass  # The operation itself reports an invalid path.
 
 
@@ -87,7 +88,7 @@ def _origin(frame: FrameType | None) -> Origin | None:
         elif module.startswith("ftray.") and module != __name__:
             if frames or _calls_task(frame):
                 break
-            if not module.startswith(("ftray.perf.", "ftray.demo.")):  # These have tasks, as a user's program does.
+            if frame.f_back is None or not _calls_task(frame.f_back):
                 return None
         elif not frames:
             if module in _CODE_FINDERS:
@@ -99,7 +100,7 @@ def _origin(frame: FrameType | None) -> Origin | None:
 
 def _calls_task(frame: FrameType) -> bool:
     """Whether ftray's frame has called a task's function, which may belong to an installed package."""
-    return bool(frame.f_globals["__name__"] == "ftray.worker.runtime.interrupts")
+    return frame.f_code is WRAPPER_CODE
 
 
 class FileEvents:
@@ -161,7 +162,7 @@ class FileEvents:
             self._emit(origin, path, Use.WRITE)
 
     def _on_glob(self, pattern: str) -> None:
-        *folders, last = pattern.rstrip("/").split("/")
+        *folders, last = (pattern if pattern.isprintable() else "*").rstrip("/").split("/")
         self.patterns.update(part + "/" for part in folders if _WILDCARD.search(part))
         self.patterns.add(last or "*")
 

@@ -182,13 +182,15 @@ class TaskFiles:
 
     # --- afterwards ---------------------------------------------------------------------------------------------------
 
-    def take(self, returned: Iterable[str] | None) -> Footprint:
-        """What is new since the last call. `returned` has the paths in the result, or is None if the task goes on."""
+    def take(self, returned: Iterable[str] | None, may_read_unseen: bool = True) -> Footprint:
+        """What is new since the last call. `returned` has the paths in the result, or is None if the task goes on.
+        Named folders count only if the task's code `may_read_unseen`, that is, without audit events."""
         for seen in list(islice(self._named.values(), RECHECKED_MAX if returned is None else None)):
             if self._has_changed(seen):
                 is_shared = seen.access.kind is Kind.DATABASE and seen.state is not None
                 self._add_written(seen.access.path, Use.APPEND if is_shared else Use.WRITE)
-        files = [self._input(seen) for seen in drain(self._new) if seen.access.path not in self._written]
+        new = [seen for seen in drain(self._new) if seen.access.path not in self._written]
+        files = [self._input(seen, may_read_unseen) for seen in new]
         for access in self._accesses(returned or ()):
             with suppress(OSError):
                 files += self._outputs(access)
@@ -196,7 +198,7 @@ class TaskFiles:
             tuple(filter(None, files)), caveats=tuple(drain(self._caveats)), written=tuple(drain(self._newly_written))
         )
 
-    def _input(self, seen: _Seen) -> File | None:
+    def _input(self, seen: _Seen, may_read_unseen: bool) -> File | None:
         path, _, use, kind, _ = seen.access
         state = seen.state
         if state is None:
@@ -204,7 +206,7 @@ class TaskFiles:
         if kind is Kind.LISTING:
             return self._listing(seen, state)
         if state.is_folder:
-            return self._tree(seen) if use is Use.NAME else None
+            return self._tree(seen) if use is Use.NAME and may_read_unseen else None
         return File(kind, seen.name, seen.root, state.proof, seen.digest or self._digest(path, kind, state))
 
     def _digest(self, path: bytes, kind: Kind, state: State) -> bytes:

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -52,14 +52,21 @@ def has_traced_parent(context: TaskContext) -> bool:
     return int.from_bytes(context.task_id[PREFIX_BYTES:], "little") >= TRACED_FROM
 
 
-class Trace:
-    """What one attempt of a traced task has done. `reaches` says whether its code can use a cache of files."""
+class Code(Protocol):
+    """What the evidence about a task's code says."""
 
-    def __init__(self, context: TaskContext, name: str, site: bytes, reaches: Callable[[Cache], bool]) -> None:
+    def reaches(self, cache: Cache) -> bool: ...
+    def may_read_unseen(self) -> bool: ...
+
+
+class Trace:
+    """What one attempt of a traced task has done. `name` identifies its function."""
+
+    def __init__(self, context: TaskContext, name: str, site: bytes, code: Code) -> None:
         self.context = context
         self.name = name
         self.site = site
-        self.reaches = reaches
+        self.code = code
         self.started_s = system.wall_time()
         self.files: TaskFiles | None = None
         self.inherited: set[File] = set()
@@ -85,6 +92,9 @@ class Trace:
         while self.calls and self.calls[0][0].state is ENDED:
             self.calls.popleft()
         self.calls.append((task, may_write))
+
+    def depends_on(self, cache: Cache) -> bool:
+        return not cache.has_arguments if cache.function == self.name else self.code.reaches(cache)
 
     def is_private(self, actor: Actor) -> bool:
         """Whether the task has created the actor for its own use, so that nobody else can miss its calls."""
@@ -156,13 +166,13 @@ class Tracer:
         return bool(self.traces) or (is_in_task and cached.examines(origin))
 
     def _on_access(self, cached: CachedFiles, access: Access, origin: Origin) -> None:
+        is_argument = False
         if not origin.is_import and (trace := self.current()) is not None:
             files = self._files_of(trace)
             files.add(access)
-            if access.path in files.arguments and access.kind is Kind.INPUT:
-                return  # A call that finds this file in a cache has it among its arguments too.
+            is_argument = access.path in files.arguments and access.kind is Kind.INPUT
         if cached.examines(origin):
-            cached.add(access, origin, self.function)
+            cached.add(access, origin, self.function, is_argument)
 
     def on_subtask(self, task_id: bytes, site: bytes, footprint: Footprint) -> None:
         """Adds a footprint to that of the task's parent, if that is traced and still runs. Call it under the lock."""
@@ -217,14 +227,14 @@ class Tracer:
         union.add(outcome)
         if self._cached is not None:
             files = self._files_of(trace)
-            for cached in self._cached.footprints(lambda cache: cache.function == trace.name or trace.reaches(cache)):
+            for cached in self._cached.footprints(trace.depends_on):
                 if not trace.inherited.issuperset(cached.files):
                     trace.inherited.update(cached.files)
                     union.add(cached)
                     files.add_related(cached)
             if related is not None:
                 files.add_related(related.footprint())
-            union.add(files.take(returned))
+            union.add(files.take(returned, trace.code.may_read_unseen()))
         footprint = union.footprint()
         footprint.actors = tuple(actor for actor in footprint.actors if not trace.is_private(actor))
         return footprint

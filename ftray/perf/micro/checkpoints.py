@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from ftray.perf.micro.measures import IN_FLIGHT, Samples, rates, resident_bytes
@@ -27,13 +28,13 @@ def echo(number: int) -> int:
 
 
 @contextmanager
-def _session(system: Any, folder: str | None = None) -> Iterator[Any]:
+def _session(system: Any, folder: str | None = None, function: Any = echo) -> Iterator[Any]:
     """Yields the checkpointed function."""
     with (
         tempfile.TemporaryDirectory(prefix="ftray-perf-") as new,
         system.init(num_cpus=2, checkpoint_dir=folder or new),
     ):
-        yield system.remote(checkpoint=True)(echo)
+        yield system.remote(checkpoint=True)(function)
 
 
 def _run(system: Any, task: Any, numbers: range) -> None:
@@ -55,17 +56,29 @@ def in_flight(system: Any) -> Samples:
         yield from rates(lambda: _run(system, task, range(start := next(starts), start + IN_FLIGHT)), IN_FLIGHT)
 
 
-def resume(system: Any) -> Samples:
+def resume(system: Any, function: Any = echo) -> Samples:
     """Seconds from `init` until a program has all results again."""
     with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
-        with _session(system, folder) as task:
+        with _session(system, folder, function) as task:
             _run(system, task, range(RESUMED))
         while True:
             started = time.perf_counter()
-            with _session(system, folder) as task:
+            with _session(system, folder, function) as task:
                 _run(system, task, range(RESUMED))
                 took_s = time.perf_counter() - started
             yield took_s
+
+
+def resume_with_files(system: Any) -> Samples:
+    """As `resume`, where each task has read a file of its own."""
+    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as inputs:
+        for number in range(RESUMED):
+            Path(inputs, str(number)).write_text(str(number))
+
+        def read(number: int) -> int:
+            return int(Path(inputs, str(number)).read_text())
+
+        yield from resume(system, read)
 
 
 def memory(system: Any) -> Samples:

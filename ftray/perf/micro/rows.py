@@ -272,6 +272,14 @@ ROWS: tuple[Row, ...] = (
     _of_ours("checkpoint-1000", "checkpointed tasks, 1,000 in flight", "/s", "checkpoints:in_flight", limit=5_000),
     _of_ours("checkpoint-resume", "100,000 finished tasks resumed", "s", "checkpoints:resume", limit=10, repeats=3),
     _of_ours(
+        "checkpoint-resume-files",
+        "100,000 finished tasks resumed, each with an input file",
+        "s",
+        "checkpoints:resume_with_files",
+        limit=10,
+        repeats=3,
+    ),
+    _of_ours(
         "checkpoint-memory",
         "driver's growth over a million checkpointed tasks",
         "MB",

@@ -43,9 +43,9 @@ def new_class():
     return Point
 
 
-def loaded_in_a_later_run(value, used):
+def loaded_in_a_later_run(value, used, used_before=()):
     serialized = serialize(value)
-    names = class_ids.known_names(class_ids.ids_in(serialized.inband))
+    names = class_ids.known_names(class_ids.ids_in(serialized.inband), used_before)
     payload = bytearray(serialized.to_bytes())
     class_ids.replace_ids(payload, class_ids.current_ids(names, used))
     return deserialize(payload)
@@ -56,6 +56,27 @@ def test_a_stored_instance_gets_the_new_class_also_in_a_nested_pickle():
     current_class = new_class()
     point, nested = loaded_in_a_later_run([stored_class(1), cloudpickle.dumps(stored_class(2))], [current_class])
     assert [point, pickle.loads(nested)] == [current_class(1), current_class(2)]
+
+
+def new_unit(scale):
+    class Unit:
+        def scale(self):
+            return scale
+
+    return Unit
+
+
+def test_equal_classes_of_one_factory_are_told_apart_by_their_place_in_the_call():
+    stored = [new_class(), new_class()]
+    current = [new_class(), new_class()]
+    assert loaded_in_a_later_run([stored[1](1), stored[0](2)], current, stored) == [current[1](1), current[0](2)]
+
+
+def test_classes_of_one_factory_are_told_apart_by_what_it_gave_them():
+    stored = [new_unit(1), new_unit(1000)]
+    current = [new_unit(1000), new_unit(1)]
+    assert loaded_in_a_later_run(stored, current) == current[::-1]
+    assert loaded_in_a_later_run(new_unit(5)(), current[:1]).scale() == 5
 
 
 def new_generic_class():

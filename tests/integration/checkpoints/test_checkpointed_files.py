@@ -1,0 +1,296 @@
+"""A stored result is used only while the files that its call has used are the same. Real processes, on one cluster."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import sys
+import textwrap
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from support.projects import Project, drivers
+
+from ftray.cluster_utils import Cluster
+
+pytestmark = [pytest.mark.heavy, pytest.mark.cold_starts]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(heads=1, nodes=0, head_num_cpus=1, fsync=False) as cluster, drivers(cluster.environ) as process:
+        yield cluster, process
+
+
+@pytest.fixture
+def project(cluster, tmp_path):
+    return Project(cluster[1], cluster[0].address, tmp_path)
+
+
+def job_of(ways, top="", start="start()"):
+    """A program that calls a task twice for each expression. With one worker, the second call finds caches filled."""
+    tasks = [f"@ftray.remote(checkpoint=True)\ndef {name}_task(): return stamped({way})" for name, way in ways.items()]
+    calls = [f"{name}{count}={name}_task.remote()" for name in ways for count in (1, 2)]
+    return "\n".join([textwrap.dedent(top), *tasks, start, f"show({', '.join(calls)})"])
+
+
+def calls_of(names):
+    return {f"{name}{count}" for name in names for count in (1, 2)}
+
+
+TOP = """
+    import concurrent.futures, glob, subprocess, tomllib, tools
+    from pathlib import Path
+    LOADED = {}
+    def once(name):
+        if name not in LOADED: LOADED[name] = tools.read(name)
+        return LOADED[name]
+    def late():
+        import settings
+        return settings.PARSER.getint("a", "n")
+    subtask = ftray.remote(lambda name: tools.read(name + ".txt"))
+    stored = subtask.options(checkpoint=True)
+    def in_thread(function, *arguments):
+        with concurrent.futures.ThreadPoolExecutor() as pool: return pool.submit(function, *arguments).result()
+"""
+MODULES = {
+    "settings.py": "import configparser\nPARSER = configparser.ConfigParser()\nPARSER.read('settings.ini')",
+    "queries.py": "def load(): return int(open(__file__.replace('queries.py', 'query.sql')).read())",
+    "tools.py": """
+        import functools, pathlib
+        def read(name): return int(pathlib.Path(name).read_text())
+        @functools.cache
+        def cached(): return read("cached.json")
+        class Engine:
+            def __init__(self): self.templates = {}
+            def render(self, name):
+                if name not in self.templates: self.templates[name] = read(name)
+                return self.templates[name]
+        ENGINE = Engine()
+        def optional():
+            try: return read("optional2.txt")
+            except OSError: return 1
+    """,
+}
+# Each task returns the number that stands for `<N>` in its file's name or text.
+WAYS = {
+    "plain": ("tomllib.loads(Path('plain.toml').read_text())['n']", "plain.toml", "n = <N>"),
+    "beside": ("__import__('queries').load()", "query.sql", "<N>"),
+    "at_import": ("late()", "settings.ini", "[a]\nn = <N>"),
+    "filled_by_unmarked_task": ("tools.cached()", "cached.json", "<N>"),
+    "in_global": ("once('global.txt')", "global.txt", "<N>"),
+    "template": ("tools.ENGINE.render('page.html')", "page.html", "<N>"),
+    "globbed": ("len(glob.glob('*.csv'))", "<N>.csv", ""),
+    "recursive": ("len(list(Path('tree').rglob('*.dat')))", "tree/<N>/x.dat", ""),
+    "listed": ("len(os.listdir('listed'))", "listed/<N>", ""),
+    "script": ("int(subprocess.check_output(['sh', 'script.sh']))", "script.sh", "echo <N>"),
+    "shell": ("int(subprocess.check_output('cat <x|cat', shell=True, cwd='shell'))", "shell/x", "<N>"),
+    "optional": ("tools.optional()", "optional<N>.txt", "<N>"),
+    "thread": ("int(in_thread(Path('thread.txt').read_text))", "thread.txt", "<N>"),
+    "child": ("ftray.get(subtask.remote('child'))", "child.txt", "<N>"),
+    "stored_child": ("ftray.get(stored.remote('stored'))", "stored.txt", "<N>"),
+    "child_of_thread": ("ftray.get(in_thread(subtask.remote, 'other'))", "other.txt", "<N>"),
+}
+
+
+def files_of(names, number):
+    return {WAYS[name][1].replace("<N>", number): WAYS[name][2].replace("<N>", number) for name in names}
+
+
+@pytest.mark.parametrize("mode", ["cluster", *(pytest.param(x, marks=pytest.mark.long) for x in ("uploaded", "local"))])
+def test_an_edit_reruns_the_calls_that_have_used_the_file_and_a_move_reruns_none(project, mode):
+    if mode == "local":
+        project.address = "local"
+    start = "start(runtime_env={'working_dir': '.'})" if mode == "uploaded" else "start()"
+    start += "\nftray.get(ftray.remote(lambda: tools.cached()).remote())"
+    names = list(WAYS)
+    project.write({"job.py": job_of({x: WAYS[x][0] for x in names}, TOP, start), **MODULES, **files_of(names, "1")})
+    project.run()
+    for edited in (names[::2], names[1::2]):
+        project.write(files_of(edited, "2"))
+        run = project.run()
+        assert run.ran == calls_of(edited), run.log
+        project.folder = shutil.copytree(project.folder, project.folder.with_name(edited[0]), copy_function=shutil.copy)
+    assert set(run.values.values()) == {2}
+    assert "beside_task: 2 ran because the file query.sql changed" in run.log
+
+
+def test_the_files_of_libraries_and_databases_count(project):
+    numpy = pytest.importorskip("numpy")
+    pandas = pytest.importorskip("pandas")
+    top = """
+        import sqlite3
+        from importlib import import_module as use
+        CONNECTIONS = []
+        def connection():
+            if not CONNECTIONS: CONNECTIONS.append(sqlite3.connect("data.db"))
+            return CONNECTIONS[0]
+    """
+    ways = {
+        "csv": "int(use('pandas').read_csv('data.csv').n[0])",
+        "npy": "int(use('numpy').load('data.npy'))",
+        "parquet": "use('pyarrow.parquet').read_table('data.parquet')['n'][0].as_py()",
+        "dataset": "int(use('pandas').read_parquet('dataset').n.max())",
+        "database": "connection().execute('select max(n) from t').fetchone()[0]",
+    }
+    project.write({"job.py": job_of(ways, top)})
+    folder = project.folder
+    (folder / "dataset").mkdir()
+    with closing(sqlite3.connect(folder / "data.db", isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table t (n)")
+        for number in (1, 2):
+            frame = pandas.DataFrame({"n": [number]})
+            frame.to_csv(folder / "data.csv")
+            frame.to_parquet(folder / "data.parquet")
+            frame.to_parquet(folder / f"dataset/{number}.parquet")
+            numpy.save(folder / "data.npy", number)
+            database.execute("insert into t values (?)", [number])
+            assert project.run().values == dict.fromkeys(calls_of(ways), number)
+    run = project.run()  # The log has been copied into the database.
+    assert run.ran == set(), run.log
+
+
+def test_what_is_no_input_reruns_nothing(project):
+    top = """
+        import importlib.metadata, logging, sqlite3, subprocess, tempfile, traceback, uuid
+        from pathlib import Path
+        def scratch():
+            with tempfile.TemporaryDirectory() as folder:
+                Path(folder, "x").write_text("x")
+                return Path(folder, "x").read_text(), os.listdir(folder)
+        def insert():
+            with sqlite3.connect("results.db") as database:
+                database.executescript("create table if not exists t (n); insert into t values (1)")
+        def through_fifo():
+            with subprocess.Popen("echo whole > fifo", shell=True): return Path("fifo").read_text()
+    """
+    ways = {
+        "log": "logging.FileHandler('job.log').handle(logging.makeLogRecord({})) and 'job.log'",
+        "output": "[os.listdir('out'), Path('out', uuid.uuid4().hex).write_text('x')]",
+        "counter": "Path('count').write_text(Path('count').read_text() + '1')",
+        "by_command": "[os.system('date +%N > now'), Path('now').read_text()]",
+        "unused_folder": "ftray.get(ftray.remote(lambda folder: 1).remote('out'))",
+        "scratch": "scratch()",
+        "database": "insert()",
+        "machine": "[Path('/proc/self/stat').read_text(), len(open('/dev/zero').read(9))]",
+        "fifo": "through_fifo()",
+        "huge": "len(open('huge').read(9))",
+        "sources": "[traceback.format_stack(), importlib.metadata.version('pytest')]",
+        "checkpoints": "os.listdir('../checkpoints')",
+        "cleaned_up": "[path.read_text() for path in Path('inbox').iterdir()]",
+    }
+    project.write({"job.py": job_of(ways, top), "out/old": "", "count": "", "inbox/a": "a", "huge": ""})
+    os.mkfifo(project.folder / "fifo")
+    os.truncate(project.folder / "huge", 100 << 30)
+    assert project.run().values["fifo1"] == "whole\n"
+    project.write({"job.py": job_of(ways, top) + "  # a comment", "out/new": ""})
+    (project.folder / "inbox/a").unlink()
+    run = project.run()
+    (project.folder / "huge").unlink()
+    assert run.ran == set(), run.log
+
+
+def test_one_edited_shard_reruns_its_own_calls_and_those_after_them(project):
+    job = """
+        from pathlib import Path
+        import tools
+        @ftray.remote(checkpoint=True)
+        def convert(folder, name):
+            Path(folder, name + ".out").write_text(str(tools.read(f"{folder}/{name}") // 10))
+            return f"{folder}/{name}.out"
+        @ftray.remote(checkpoint=True)
+        def use(path): return stamped(tools.read(path))
+        start()
+        show(**{name: use.remote(convert.remote("data", name)) for name in "abcde"})
+    """
+    project.write({"job.py": job, **MODULES, **{f"data/{name}": "10" for name in "abcde"}})
+    project.run()
+    project.write({"data/a": "20", "data/b": "11", "data/c.out": "9"})
+    (project.folder / "data/d.out").unlink()
+    run = project.run()
+    assert run[:2] == ({"a": 2, "b": 1, "c": 1, "d": 1, "e": 1}, {"a", "b"})
+    assert "reused 4 of 10" in run.log
+
+
+def test_a_file_that_only_another_node_has_counts(project, cluster, tmp_path, monkeypatch):
+    """A link into /proc gives the workers of one node a path that leads nowhere in all other processes."""
+    job = """
+        @ftray.remote(checkpoint=True, num_cpus=0, resources={"there": 1})
+        def read(): return stamped(open("link/disk/input").read())
+        def mount():
+            if "DISK" in os.environ: os.dup2(os.open(os.environ["DISK"], os.O_RDONLY), 700)
+        start(runtime_env={"worker_process_setup_hook": mount})
+        show(read=read.remote())
+    """
+    project.write({"job.py": job})
+    (project.folder / "link").symlink_to("/proc/self/fd/700")
+    monkeypatch.setenv("DISK", str(tmp_path))
+    node = cluster[0].add_node(0, resources={"there": 1})
+    for text, ran in (("1", {"read"}), ("1", set()), ("2", {"read"})):
+        project.write({"../disk/input": text})
+        assert project.run()[:2] == ({"read": text}, ran)
+    cluster[0].remove_node(node)
+
+
+def test_progress_counts_with_the_files_of_its_steps(project):
+    job = """
+        @ftray.remote(checkpoint=True)
+        def steps():
+            done = ftray.load_progress("")
+            first = len(done)
+            for name in "abc"[first:]:
+                done += open(name).read()
+                ftray.save_progress(done)
+            return stamped([first, done])
+        start()
+        try: show(steps=steps.remote())
+        except OSError: show()
+    """
+    project.write({"job.py": job, "a": "1", "b": "1"})
+    project.run()
+    project.write({"a": "2"})
+    assert "not from its saved progress, because the file a changed" in project.run().log
+    project.write({"c": "1"})
+    assert project.run().values == {"steps": [2, "211"]}
+    project.write({"b": "3"})
+    assert project.run().values == {"steps": [0, "231"]}
+
+
+READER = job_of({"read": "open('input').read()"})
+
+
+def test_the_setting_turns_the_watching_of_files_off(tmp_path):
+    with drivers({"FTRAY_WATCH_CHECKPOINT_FILES": "0"}) as process:
+        project = Project(process, "local", tmp_path)
+        for text in "12":
+            project.write({"job.py": READER, "input": text})
+            assert project.run().values["read1"] == "1"
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11")
+def test_results_without_footprints_are_used_and_named(project):
+    """The folder is what the release 5331cec has stored for `READER`."""
+    shutil.copytree(Path(__file__).parent / "checkpoints_without_footprints", project.checkpoints)
+    project.write({"job.py": READER, "input": "new"})
+    run = project.run()
+    assert run.values == {"read1": "old", "read2": "old"}
+    assert "2 skipped tasks had run under an earlier release" in run.log
+
+
+def test_the_classes_of_one_factory_keep_their_identity(project):
+    job = """
+        def make():
+            class Row: pass
+            return Row
+        kinds = [make(), make()]
+        @ftray.remote(checkpoint=True)
+        def rows(): return stamped([kind() for kind in kinds])
+        start()
+        values, stamp = ftray.get(rows.remote())
+        show(rows=ftray.put((list(map(type, values)) == kinds, stamp)))
+    """
+    project.write({"job.py": job})
+    for ran in ({"rows"}, set()):
+        assert project.run()[:2] == ({"rows": True}, ran)
