@@ -394,6 +394,8 @@ class CheckpointedCalls:
         """A task has returned: one small value, or what `message` says. True if its results are delivered from here,
         once they are durable."""
         call = self._running.pop(task.task_id, None)
+        if message is not None and message.footprint is not None:
+            self.on_footprint(task.task_id, *message.footprint)
         sent = self._footprints.pop(task.task_id, [])
         if LOADER_NAME in (payload := bytes(payload)):
             self._spares.adopt(task, message, payload)

@@ -188,6 +188,8 @@ class TaskReturns(Message, tag=5):
     """The capacity of the store that has the task's stored returns."""
     store_used: float | None = None
     """The used share of the store that has the returns. A worker that states it also understands `PauseOutput`."""
+    footprint: tuple[bytes, bytes] | None = None
+    """For a checkpointed task or its subtask: its site, and the files and actors that it has used."""
 
 
 class TaskFailed(Message, tag=6):

@@ -1,4 +1,4 @@
-"""Collects the footprint of a running task, and sends it to the task's owner before the result.
+"""Collects the footprint of a running task, and sends it to the task's owner, with its results or before them.
 
 Role: shell, in the task's worker; methods are not called under the lock unless noted. A task is *traced* if it is
 checkpointed, or if a traced task has submitted it. A traced task numbers its children from `TRACED_FROM`, so a worker
@@ -7,8 +7,8 @@ can tell from a task's id. A task that has touched no file and no actor sends no
 Rule: a footprint is sent only after the task's writes to durable actors have ended. Otherwise a result could be stored
 although its write is lost with this process.
 
-Rejected: a flag in the ticket (workers of the previous release would take it for a part of the name); the footprint
-inside the result (errors, stored values and generators' items would each need a wrapper).
+Rejected: a flag in the ticket (workers of the previous release would take it for a part of the name); a request
+for each footprint (short tasks would wait for their owner, and each would need a sync of its own).
 """
 
 from __future__ import annotations
@@ -77,6 +77,8 @@ class Trace:
         self.calls: deque[tuple[TaskRecord, Callable[[], bool]]] = deque()
         """Its subtasks and writes that may be unfinished, each with a test of whether it may write."""
         self.has_sent = False
+        self.with_reply: dict[bytes, tuple[bytes, bytes]] | None = None
+        """Where the last footprint is left, if all results travel in one reply that can carry it."""
         self.has_failed = False
         """Errors are not stored, so the footprint matters only to a parent."""
         self.last_link = b""
@@ -205,19 +207,24 @@ class Tracer:
         has_caches = self._cached is not None and bool(self._cached.caches)
         if not (trace.files or trace.unsent or trace.calls or returned or has_caches):
             return EMPTY
-        runtime = self._runtime
         with self._untimed():
             footprint = self._take(trace, returned)
-            link = getattr(trace.context, "link", None)
-            has_parent = has_traced_parent(trace.context)
-            writes_matter = has_parent or trace.has_sent or returned is None
+            writes_matter = has_traced_parent(trace.context) or trace.has_sent or returned is None
             if footprint != (EMPTY if writes_matter else Footprint(written=footprint.written)):
-                owner = runtime if link is None else link.peer
-                sent = replace(footprint, doubt="") if returned is None and footprint.doubt == _NOT_YET else footprint
-                arguments = trace.context.task_id, trace.site, records.encode(sent)
-                self._requests.ask(Address(owner.worker_id, owner.endpoint), "footprint", *arguments)
-                trace.has_sent = True
+                concerns_only_progress = returned is None and footprint.doubt == _NOT_YET
+                self._deliver(trace, replace(footprint, doubt="") if concerns_only_progress else footprint)
         return footprint
+
+    def _deliver(self, trace: Trace, footprint: Footprint) -> None:
+        task_id = trace.context.task_id
+        content = records.encode(footprint)
+        link = getattr(trace.context, "link", None)
+        trace.has_sent = True
+        if trace.with_reply is not None and link is not None:
+            trace.with_reply[task_id] = trace.site, content
+        else:
+            owner = self._runtime if link is None else link.peer
+            self._requests.ask(Address(owner.worker_id, owner.endpoint), "footprint", task_id, trace.site, content)
 
     def _take(self, trace: Trace, returned: list[str] | None) -> Footprint:
         outcome = self._await_writes(trace, has_ended=returned is not None) if trace.calls else EMPTY

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ftray import system
 from ftray.tasks.held_results import Holds
-from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
+from ftray.wire.messages import Message, PeerHello, Ref, TaskDone, TaskFailed, TaskReturns, TasksReturned
 from ftray.wire.reactor import Link
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.receiver import TaskReceiver
@@ -79,6 +79,11 @@ class ReplySender:
             push = replace(message, deps=()) if message.deps else message  # There may be ten thousand.
             failed = type(reply) is TaskFailed
             self._record_event((push, reply.work_us, failed, system.perf_counter(), system.get_ident()))  # type: ignore[attr-defined]
+        if state.footprints and (footprint := state.footprints.pop(message.task_id, None)) is not None:
+            if isinstance(reply, TaskDone):
+                reply = TaskReturns(reply.task_id, reply.work_us, (), (len(payload),))
+            if isinstance(reply, TaskReturns):
+                reply.footprint = footprint
         if self._unanswered:
             self._unanswered.pop(id(message), None)
         if state.cancelled:

@@ -96,6 +96,8 @@ class WorkerState:
         """A durable actor has found no saved state, and has not saved one yet."""
         self.forked = False
         """This is a child that user code has forked. It must not reply."""
+        self.footprints: dict[bytes, tuple[bytes, bytes]] = {}
+        """The `TaskReturns.footprint` of a task that has returned, until its reply is queued."""
         self.last_task = False
         """The worker exits after the next reply: its function has reached `max_calls`."""
         self.exit_reason = ""
