@@ -23,6 +23,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `PackedTask.options` | None | tasks from or to it have only the options with legacy fields (`lineage_transfer.py`) |
 | `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
 | `LeaseGranted.backfill_ms` | no `LeaseDemand.takes_fences` | its owners are offered no reserved CPUs |
+| footprints of checkpointed calls | no `Runner.site` | files and actors of tasks that it submits or runs are unseen |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
