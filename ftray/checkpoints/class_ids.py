@@ -44,7 +44,7 @@ class _Marks(msgspec.Struct, array_like=True):
 
     sketch: str
     position: int
-    """Its place among the classes of that name in the call's code and arguments, or -1."""
+    """The class's place among the classes of that name in the call's code and arguments, or -1."""
     variable: str
     """A global of its module that refers to it, if there is one."""
 

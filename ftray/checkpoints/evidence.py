@@ -55,9 +55,9 @@ class Uses(msgspec.Struct):
     """The names and strings in the code that has travelled with it."""
     notes: set[Note] = set()
     reach: Reach | None = None
-    """What it could reach at the last report."""
+    """What the function could reach at the last report."""
     may_read_unseen: bool = True
-    """It uses an installed package or another program, which can read files without audit events."""
+    """The function uses an installed package or another program, which can read files without audit events."""
 
 
 class Evidence(msgspec.Struct, omit_defaults=True):

@@ -154,6 +154,11 @@ PROBE_NAME = temporary_name(log_name(group_of(""), 0, bytes(8)), bytes(8))
 """The empty file with which a job tests the directory. It is the same for all, so refused deletes leave only one."""
 
 
+def is_own_name(name: str) -> bool:
+    """Whether a file in a checkpoint directory is ftray's."""
+    return bool(_NAME.fullmatch(name) or _RUN_NAME.fullmatch(name))
+
+
 def parse_name(name: str) -> FileName | None:
     """None for a file that belongs to no checkpointed function."""
     match = _NAME.fullmatch(name)

@@ -110,7 +110,7 @@ class Core:
         self.execution: Execution | None = None
         self.checkpoints: CheckpointHooks | None = None
         self.on_actor_call: Callable[..., None] | None = None
-        """Is told of each actor call that may write, once a checkpointed task or its subtask has run here."""
+        """The hook for actor calls that may write. It is set once a checkpointed task or its subtask has run here."""
         self.shows_progress = False
         """Whether `get` and `wait` show progress bars by default."""
         self.gcs = gcs

@@ -460,9 +460,8 @@ class Runner:
             result = _call(self._function, *args[:-1], **kwargs)
             stores = ticket > 0 and self._count > 0
             values = self._storable(core, checkpoints, result) if stores else result
-            has_one_reply = (stores or self._count == 1) and not core.runtime.is_driver
-            if trace is not None and core.worker_state is not None and has_one_reply:
-                trace.with_reply = core.worker_state.footprints
+            if trace is not None and core.execution is not None and (stores or self._count == 1):
+                trace.with_reply = core.execution.state.footprints
             goes_on = type(values) is GeneratorType and self._count not in (0, 1) and bool(self._source or trace)
             return self._reporting(result, tracer, trace) if goes_on else values
         except BaseException:

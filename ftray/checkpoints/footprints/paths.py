@@ -92,7 +92,7 @@ class Roots:
 def is_bookkeeping(entry: bytes) -> bool:
     """Whether the name in a folder is that of a checkpoint, or of Python's cache."""
     if entry.startswith(b"ftray-"):
-        return formats.parse_name(os.fsdecode(entry)) is not None
+        return formats.is_own_name(os.fsdecode(entry))
     return entry == b"__pycache__"
 
 

@@ -75,7 +75,7 @@ class Trace:
         """The actors, and the footprints of subtasks. It is used under the lock."""
         self.actor_ids: set[bytes] = set()
         self.calls: deque[tuple[TaskRecord, Callable[[], bool]]] = deque()
-        """Its subtasks and writes that may be unfinished, each with a test of whether it may write."""
+        """The subtasks and writes that may be unfinished, each with a test of whether it may write."""
         self.has_sent = False
         self.with_reply: dict[bytes, tuple[bytes, bytes]] | None = None
         """Where the last footprint is left, if all results travel in one reply that can carry it."""
@@ -85,12 +85,12 @@ class Trace:
         """The key of the stored footprint of its saved progress."""
 
     def add(self, footprint: Footprint) -> None:
-        """Call it under the lock."""
+        """Adds to what will be sent. Call it under the lock."""
         self.unsent = self.unsent or Union()
         self.unsent.add(footprint)
 
     def follow(self, task: TaskRecord, may_write: Callable[[], bool]) -> None:
-        """Call it under the lock."""
+        """Keeps a submitted call until it has ended. Call it under the lock."""
         while self.calls and self.calls[0][0].state is ENDED:
             self.calls.popleft()
         self.calls.append((task, may_write))
