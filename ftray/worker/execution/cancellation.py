@@ -101,7 +101,7 @@ class CancelHandler:
             self._raylet.send(KillWorker(self._runtime.worker_id, OWNER_GONE))
         else:
             self._canceller.cancel_children(running.task_id, min(running.attempt, ATTEMPTS_MAX), True)
-            self._interrupts.interrupt(running.task_id)
+            self._interrupts.interrupt(running.task_id, running.attempt)
             deadline_ms = self._runtime.reactor.now_ms() + GRACE_MS
 
             def check() -> None:
@@ -164,10 +164,10 @@ class CancelHandler:
             if self._owned.is_borrowed():
                 grace_ms = GRACE_MS
                 self._owned.report()
-                self._interrupts.interrupt(task_id)
+                self._interrupts.interrupt(task_id, running.attempt)
             self._runtime.reactor.call_later(grace_ms, lambda: self._kill_worker(running, owner, 0))
         else:
-            self._interrupts.interrupt(task_id)
+            self._interrupts.interrupt(task_id, running.attempt)
 
     def _cancel_call(self, task_id: bytes, tries: int) -> None:
         """Cancels an actor call. One unknown to the mode has been answered, or is between the queue and the mode."""

@@ -49,13 +49,16 @@ class TaskInterrupts:
         """Code that calls tasks. Its callees may be interrupted, but not these frames themselves."""
         self.target = b""
         """The task to interrupt; empty once it has been."""
+        self._attempt = 0
+        """The target may end by itself, and its next attempt may then run in this worker."""
 
     def install(self) -> None:
         """Installs the handler of the cancellation signal. Call it in the worker's main thread, at its start."""
         system.set_signal_handler(CANCEL_SIGNAL, self._on_signal)
 
-    def interrupt(self, task_id: bytes) -> None:
+    def interrupt(self, task_id: bytes, attempt: int = 0) -> None:
         """Interrupts the main thread shortly if it runs this task. From any thread, under the runtime's lock."""
+        self._attempt = attempt
         self.target = task_id
         try:
             start_runtime_thread(self._runtime, "ftray-interrupt", self._send_signals, task_id)
@@ -65,11 +68,13 @@ class TaskInterrupts:
 
     def _is_due(self, task_id: bytes) -> bool:
         running = self._state.running
-        return self.target == task_id and running is not None and running.task_id == task_id
+        if running is None or running.task_id != task_id:
+            return False
+        return self.target == task_id and running.attempt == self._attempt
 
     def _retry(self, task_id: bytes) -> None:
         if self._is_due(task_id):
-            self.interrupt(task_id)
+            self.interrupt(task_id, self._attempt)
 
     def _send_signals(self, task_id: bytes) -> None:
         pause_s = RETRY_S.first
@@ -79,10 +84,8 @@ class TaskInterrupts:
             pause_s = RETRY_S.after(pause_s)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
-        target = self.target
-        running = self._state.running
         # A late signal must change nothing: `self.target` may already name the next task.
-        if not target or running is None or running.task_id != target or not self._in_task(frame):
+        if not self._is_due(self.target) or not self._in_task(frame):
             return
         if is_importing(frame, self._callers):
             return

@@ -188,7 +188,11 @@ class TaskReplies:
         final = False
         number = attempt.attempt
         task = self._tasks.on_attempt_ended(lease, attempt, not is_retriable(attempt, message), message.work_us)
-        if task is not None:
+        if task is not None and message.cancelled and number and not task.cancelled:
+            # The cancellation of an earlier attempt in the same worker has arrived late.
+            task.next_attempt()
+            self._dispatcher.requeue([task])
+        elif task is not None:
             task.cancelled = task.cancelled or message.cancelled
             if final := not self._retries.on_exception(lease, task, message, self._runtime.reactor.now_ms()):
                 self._tasks.fail(task, bytes(payload))

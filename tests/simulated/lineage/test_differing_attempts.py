@@ -13,6 +13,7 @@ import ftray
 from ftray import system
 from ftray.exceptions import AttemptsDifferError
 from ftray.util.state import list_cluster_events
+from ftray.wire.messages import CancelTask
 from ftray.worker.core import get_core
 
 LARGE = 120_000
@@ -249,3 +250,21 @@ def test_a_reader_of_the_previous_release_gets_a_value_under_its_objects_id(clus
     ref = draw.remote()
     lose(cluster, node, ref)
     assert get(read.remote([ref])) == (1, 0)
+@simulated(nodes=0)
+def test_the_late_cancellation_of_an_earlier_attempt_does_not_cancel_the_task(cluster):
+    @ftray.remote(**SPOT, retry_exceptions=True, max_retries=1)
+    def work():
+        assert attempt() > 0
+        time.sleep(20)
+        return attempt()
+
+    start(cluster)
+    ref = work.remote()
+    core = get_core()
+    assert not ftray.wait([ref], timeout=10)[0]
+    with core.runtime.lock:
+        (lease,) = [each for each in core.submitter.dispatcher.leases.values() if each.inflight]
+        (task_id,) = lease.inflight
+        core.peers.link_to(lease.worker_id, lease.endpoint).send(CancelTask(task_id, False, False, 0, True))
+        core.runtime.flush()
+    assert get(ref) == 2

@@ -39,7 +39,7 @@ class MainThread:
         self.interrupts = TaskInterrupts(self, self, [MainThread.execute.__code__])  # type: ignore[arg-type]
 
     def execute(self, task_id: bytes, function: Callable[[], Any]) -> Any:
-        self.running = SimpleNamespace(task_id=task_id)
+        self.running = SimpleNamespace(task_id=task_id, attempt=0)
         try:
             return function()
         except KeyboardInterrupt:
@@ -105,6 +105,16 @@ def test_a_late_signal_does_not_interrupt_another_task(main: MainThread) -> None
     signal.raise_signal(CANCEL_SIGNAL)  # between tasks
 
 
+def test_a_late_signal_does_not_interrupt_the_next_attempt(main: MainThread) -> None:
+    def task() -> str:
+        main.interrupts.target = b"one"
+        main.running.attempt = 1
+        signal.raise_signal(CANCEL_SIGNAL)
+        return "finished"
+
+    assert main.execute(b"one", task) == "finished"
+
+
 def test_a_late_signal_does_not_undo_the_next_interrupt(main: MainThread) -> None:
     """While it finds that the first task has ended, the loop's thread asks for the second one to be interrupted."""
 
@@ -112,7 +122,7 @@ def test_a_late_signal_does_not_undo_the_next_interrupt(main: MainThread) -> Non
         @property  # type: ignore[override]
         def running(self) -> Any:
             self.interrupts.target = b"two"
-            return SimpleNamespace(task_id=b"two")
+            return SimpleNamespace(task_id=b"two", attempt=0)
 
         @running.setter
         def running(self, value: Any) -> None: ...
@@ -181,7 +191,7 @@ def test_an_interrupt_is_deferred_in_a_finaliser(main: MainThread) -> None:
 def test_the_task_runner_is_not_interrupted(main: MainThread) -> None:
     main.interrupts.target = b"one"
     frame = SimpleNamespace(f_code=MainThread.execute.__code__, f_globals=globals(), f_back=None)
-    main.running = SimpleNamespace(task_id=b"one")
+    main.running = SimpleNamespace(task_id=b"one", attempt=0)
     main.interrupts._on_signal(CANCEL_SIGNAL, frame)  # type: ignore[arg-type]
     assert main.interrupts.target == b"one"
     main.running = None
@@ -190,7 +200,7 @@ def test_the_task_runner_is_not_interrupted(main: MainThread) -> None:
 def test_a_function_in_c_has_a_frame_to_be_interrupted_in(main: MainThread) -> None:
     sleep = interruptible(time.sleep)
     assert sleep.__name__ == "sleep"
-    main.running = SimpleNamespace(task_id=b"one")
+    main.running = SimpleNamespace(task_id=b"one", attempt=0)
     main.interrupts.interrupt(b"one")
     assert main.execute(b"one", functools.partial(sleep, 10)) == "interrupted"
     assert interruptible(wait_while) is wait_while
