@@ -159,6 +159,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind.__name__ == "ndarray" and is_ndarray(kind) and not obj.flags.forc:
             # numpy would put a copy into the pickle itself, which would load as writable.
             return obj.copy().__reduce_ex__(PROTOCOL)
+        if kind.__name__ in _NULLABLE_DTYPES and self._out_of_band and kind.__module__.partition(".")[0] == "pandas":
+            return kind, ()
         return NotImplemented
 
 
@@ -189,6 +191,11 @@ def is_ndarray(kind: type) -> bool:
     numpy = sys.modules.get("numpy")
     return numpy is not None and kind is numpy.ndarray
 
+
+_NULLABLE_DTYPES = frozenset(
+    ("BooleanDtype", *(f"{kind}{bits}Dtype" for kind in ("Int", "UInt", "Float") for bits in (8, 16, 32, 64)))
+)
+"""pandas pickles these with a cache that depends on the process's earlier work, so equal frames would differ."""
 
 _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
 """Formats that `cast` can restore. Other memoryviews load as bytes."""

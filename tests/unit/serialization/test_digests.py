@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from ftray.lineage.comparison import digest_in
-from ftray.serialization.codec import serialize
+from ftray.serialization.codec import deserialize, serialize
 from ftray.serialization.digests import digest_of, sample_of
 from ftray.wire.messages import INLINE, Value
 from ftray.wire.task_messages import SLICED
@@ -47,3 +47,24 @@ def test_the_id_of_a_class_that_a_task_defines_does_not_count():
         return digest_of(serialize([namedtuple("Row", "checksum")(text * 32)]))
 
     assert rows("a") == rows("a") != rows("b")
+@pytest.mark.skipif(np.finfo(np.longdouble).nmant != 63, reason="long doubles have no padding here")
+def test_the_padding_of_long_doubles_does_not_count():
+    def numbers(garbage, number):
+        array = np.full(100, number, np.longdouble)
+        array.view("u1")[10 :: array.itemsize] = garbage
+        return digest_of(serialize(array))
+
+    assert numbers(0, 1.0) == numbers(255, 1.0) != numbers(0, 2.0)
+
+
+@pytest.mark.slow
+def test_masked_numbers_and_the_cache_of_their_type_do_not_count():
+    pandas = pytest.importorskip("pandas")
+
+    def column(garbage, number):
+        series = pandas.Series(pandas.arrays.IntegerArray(np.array([garbage, number]), np.array([True, False])))
+        assert deserialize(serialize(series).to_bytes()).equals(series)
+        series.dtype._cache = {"itemsize": 8} if garbage else {}
+        return digest_of(serialize(series))
+
+    assert column(0, 1) == column(255, 1) != column(0, 2)
