@@ -7,7 +7,8 @@ which Dask runs an inner graph may differ between processes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import filterfalse
 from types import BuiltinFunctionType
 from typing import Any
 
@@ -60,6 +61,12 @@ def with_separate_calls(run: Any) -> Any:
     if HAS_GRAPH_NODES:
         _separate_new(run, ())
     return run
+
+
+def is_lazy_partition(value: Any) -> bool:
+    """Whether a value is an iterator that may still call a separated function, which cannot leave its task."""
+    kind = type(value)
+    return kind in (filter, filterfalse) or (_package(kind) == "dask" and isinstance(value, Iterator))
 
 
 def _with_separate_items(function: Any, args: tuple[Any, ...], path: Path) -> tuple[Any, ...]:

@@ -38,7 +38,7 @@ from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
 from ftray.util.dask.fusion import Fused, fuse, may_fuse
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
-from ftray.util.dask.inner_calls import with_separate_calls
+from ftray.util.dask.inner_calls import is_lazy_partition, with_separate_calls
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
@@ -110,7 +110,7 @@ def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any
     try:
         value = with_separate_calls(resolved(run))(dict(zip(needs, values)))
         # A generator cannot be pickled, and ftray would take its items for the task's results.
-        return iter(list(value)) if isinstance(value, GeneratorType) else value
+        return iter(list(value)) if isinstance(value, GeneratorType) or is_lazy_partition(value) else value
     except Exception as error:
         error.add_note(_note(key))
         raise

@@ -91,6 +91,11 @@ def test_a_writer_that_dies_after_some_rows_duplicates_none(tmp_path: Path, part
     assert (tmp_path / "died").exists()
 
 
+def test_a_bag_is_grouped_by_tasks() -> None:
+    groups = dask.bag.from_sequence(range(60), npartitions=3).groupby(lambda x: str(x % 7), shuffle="tasks")
+    assert dict(groups.compute(scheduler=ftray_dask_get)) == GROUPS
+
+
 def test_the_error_of_a_writer_is_raised() -> None:
     with pytest.raises(ZeroDivisionError):
         dask.bag.from_sequence(range(9), npartitions=3).groupby(lambda x: 1 // x).compute(scheduler=ftray_dask_get)
