@@ -13,7 +13,8 @@ import asyncio
 import dis
 import gc
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack
 from functools import lru_cache
 from inspect import getattr_static
 from itertools import pairwise
@@ -25,8 +26,12 @@ from ftray.durable.pickling.background import all_tasks
 _TAKING = ("acquire", "get", "get_nowait")
 _GIVING = ("release", "task_done")
 
-Path = tuple[str, ...]
-"""A local variable, and the attributes that are read from it."""
+Path = tuple[Any, ...]
+"""A local variable or a `_Constant`, then what is read from it: names of attributes, and paths of subscripts."""
+
+
+class _Constant(NamedTuple):
+    value: str | int
 
 
 class _Use(NamedTuple):
@@ -59,14 +64,35 @@ def _count(coroutine: Any, holds: Counter[int]) -> None:
         holds[_identity(frame.f_locals["self"])] -= 1  # Its block is open, but it waits for the lock.
         return
     for manager in _open_managers(coroutine):
-        holds[_identity(manager)] += 1
-        _count(getattr_static(manager, "gen", None), holds)  # from `asynccontextmanager`
-    for variable, *attributes in _owed(frame.f_code, frame.f_lasti, frame.f_lineno):
-        value = frame.f_locals.get(variable)
-        for name in attributes:
-            value = getattr_static(value, name, None)
-        holds[_identity(value)] += 1
+        _count_manager(manager, holds)
+    for path in _owed(frame.f_code, frame.f_lasti, frame.f_lineno):
+        holds[_identity(_follow(path, frame.f_locals))] += 1
     _count(awaited, holds)
+
+
+def _count_manager(manager: Any, holds: Counter[int]) -> None:
+    holds[_identity(manager)] += 1
+    _count(getattr_static(manager, "gen", None), holds)  # from `asynccontextmanager`
+    if isinstance(manager, AsyncExitStack):
+        for _, callback in vars(manager)["_exit_callbacks"]:
+            if type(callback) is MethodType:
+                _count_manager(callback.__self__, holds)
+
+
+def _follow(path: Path, variables: Mapping[str, Any]) -> Any:
+    """The value at the end of a path, or None. Properties are not called, and missing entries are not created."""
+    start, *steps = path
+    value: Any = start.value if isinstance(start, _Constant) else variables.get(start)
+    for step in steps:
+        if isinstance(step, str):
+            value = getattr_static(value, step, None)
+            continue
+        key = _follow(step, variables)
+        try:
+            value = value[key] if type(value) in (list, tuple) else dict.get(value, key)
+        except (IndexError, TypeError):
+            return None
+    return value
 
 
 def _identity(primitive: Any) -> int:
@@ -103,9 +129,15 @@ def _owed(code: CodeType, offset: int, line: int) -> list[Path]:
 def _uses_in(code: CodeType) -> dict[Path, list[_Use]]:
     uses: dict[Path, list[_Use]] = {}
     path: Path = ()
+    below: Path = ()  # the value under that of `path` on the stack
     for step in dis.get_instructions(code):
         if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
-            path = step.argval[-1:] if type(step.argval) is tuple else (step.argval,)
+            for name in step.argval if type(step.argval) is tuple else (step.argval,):
+                below, path = path, (name,)
+        elif step.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and type(step.argval) in (str, int):
+            below, path = path, (_Constant(step.argval),)
+        elif below and path and (step.opname == "BINARY_SUBSCR" or step.argrepr == "[]"):
+            below, path = (), (*below, path)
         elif path and step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             if step.argval in (*_TAKING, *_GIVING):
                 line = step.positions.lineno if step.positions else None

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -24,6 +24,17 @@ class State:
         await self.primitive.acquire()
         await asyncio.Future()
         self.primitive.release()
+
+    async def by_subscripts(self, key="orders"):
+        locks = {key: [self.primitive]}
+        await locks[key][0].acquire()
+        await asyncio.Future()
+        locks[key][0].release()
+
+    async def in_stack(self):
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self.primitive)
+            await asyncio.Future()
 
     @asynccontextmanager
     async def manager(self):
@@ -89,7 +100,9 @@ async def permits_of(primitive):
     return count
 
 
-@pytest.mark.parametrize("method", [State.in_block, State.by_calls, State.in_manager, State.handed_over])
+@pytest.mark.parametrize(
+    "method", [State.in_block, State.by_calls, State.by_subscripts, State.in_stack, State.in_manager, State.handed_over]
+)
 @pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Condition, lambda: asyncio.Semaphore(2), Named])
 @pytest.mark.parametrize("held_by_call", [0, 1])
 def test_only_the_permits_of_tasks_come_back(make, method, held_by_call):
