@@ -98,7 +98,7 @@ def test_values_are_of_the_last_run(where: str, sizes: list[list[int]], tmp_path
 
 @pytest.mark.parametrize("num_returns", ["streaming", "dynamic", 4])
 def test_items_that_were_told_of_stay_and_others_are_of_the_last_run(num_returns: Any, tmp_path: Path) -> None:
-    @ftray.remote(num_returns=num_returns, max_retries=3)
+    @ftray.remote(num_returns=num_returns, max_retries=3, accept_differences=True)
     def generate() -> Any:
         run = begin_run(tmp_path)
         if run == 0:

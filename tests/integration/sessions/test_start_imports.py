@@ -22,9 +22,9 @@ BUILT = ("_sysconfig", "_missing_stdlib_info")
 """Modules that a build of Python generates."""
 TRIO = {"attr", "attrs", "idna", "outcome", "sniffio", "sortedcontainers", "trio"}
 LIBRARIES = {
-    "driver": {"cloudpickle", "msgspec", "typing_extensions"},
+    "driver": {"cloudpickle", "msgspec", "typing_extensions", "xxhash"},
     "node": {"msgspec", "typing_extensions", "xxhash", *TRIO},
-    "fork server": {"cloudpickle"},
+    "fork server": {"cloudpickle", "xxhash"},
     "worker": set(),
 }
 """The libraries that each process may import, beyond those that it has inherited."""

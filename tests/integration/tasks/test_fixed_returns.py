@@ -107,7 +107,7 @@ def test_the_error_of_a_wrong_number_says_so() -> None:
 def test_after_a_crash(retries: int, tmp_path: Path) -> None:
     """An attempt that repeats the task goes on where values are missing."""
 
-    @ftray.remote(num_returns=4, max_retries=retries)
+    @ftray.remote(num_returns=4, max_retries=retries, accept_differences=True)
     def crashes() -> Iterator[Any]:
         attempt = ftray.get_runtime_context().get_attempt_number()
         yield "small", attempt

@@ -155,7 +155,7 @@ def test_an_error_is_the_last_item() -> None:
 
 
 def test_exceptions_are_retried_without_repeating_items() -> None:
-    @ftray.remote(max_retries=2, retry_exceptions=[ConnectionError])
+    @ftray.remote(max_retries=2, retry_exceptions=[ConnectionError], accept_differences=True)
     def flaky() -> Iterator[tuple[int, int]]:
         attempt = ftray.get_runtime_context().get_attempt_number()
         for index in range(4):

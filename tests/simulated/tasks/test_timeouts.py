@@ -77,7 +77,7 @@ def test_loading_the_arguments_does_not_count(cluster):
 
 @simulated()
 def test_a_generator_is_not_charged_for_its_reader(cluster):
-    @ftray.remote(timeout_s=2, max_retries=1, generator_backpressure_num_objects=1)
+    @ftray.remote(timeout_s=2, max_retries=1, generator_backpressure_num_objects=1, accept_differences=True)
     def items(pauses):
         for number, pause_s in enumerate(pauses[attempt()]):
             time.sleep(pause_s)

@@ -91,6 +91,7 @@ def test_no_other_module_writes_the_state_of_an_entry():
     packages = ("api", "durable", "lineage", "ownership", "succession", "tasks", "util", "worker")
     paths = [path for package in packages for path in (root / package).rglob("*.py")]
     sources = {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in paths}
+    del sources["durable/pickling/entries.py"]  # Its entries are those of a DurableDict.
     writers = [name for name, source in sources.items() if "entr" in source and state_writes(source)]
     assert writers == ["ownership/objects.py"]
 

@@ -57,7 +57,7 @@ def test_a_lease_in_setup_survives_a_reconnect_of_its_owners_node() -> None:
     owner = clients.remote[b"owner"] = Client(link, m.RegisterClient(b"owner", 0, "", driver=True), b"node")
     worker = clients.by_id[WORKER] = Client(link, m.RegisterClient(WORKER, 1, "", driver=False))
     owner.job_id = JOB
-    environment = SimpleNamespace(key="e", resolved="{}", python="", timeout_ms=float("inf"))
+    environment = SimpleNamespace(key="e", resolved="{}", python="", timeout_ms=float("inf"), hash_seed=None)
     rest: Any = SimpleNamespace(
         now_ms=float, call_later=lambda delay_ms, work: None, by_id={}, deferred_demands={},
         gpus=NO_GPUS, accelerators={}, node_id=b"here", labels={},
