@@ -32,6 +32,7 @@ SILENCE_S = 300.0
 WRITE_PAUSE_S = 1.0
 CLOSE_TIMEOUT_S = 3.0
 _DEFINITION = re.compile(r"\bdef\s+(\w+)")
+_LINE_WITHOUT_CODE = re.compile(rb"^[ \t\r]*(#.*)?\n", re.MULTILINE)
 
 _sessions = itertools.count()
 """Each session of a process counts as a program of its own, since it may call other functions."""
@@ -62,7 +63,7 @@ def _hash_sources(script: str) -> bytes:
                 paths.add(path)
     digest = xxh3_128()
     for path in sorted(paths):
-        digest.update(_read(path))
+        digest.update(_LINE_WITHOUT_CODE.sub(b"", _read(path)))
     return digest.digest()
 
 

@@ -39,7 +39,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "heads": ("ftray.cli.heads", "Show or change the heads of a cluster; back up or restore their state."),
     "certs": ("ftray.cli.certs", "Create, renew or show the certificates for TLS."),
     "job": ("ftray.cli.job", "Submit a program to a cluster, and follow, stop or delete it."),
-    "checkpoints": ("ftray.cli.checkpoints", "List or delete the stored results of resumable jobs."),
+    "checkpoints": ("ftray.cli.checkpoints", "List, prune or delete the stored results of resumable jobs."),
     "slurm": ("ftray.cli.slurm", "Run a program on the nodes of a Slurm allocation."),
     "list": ("ftray.cli.listing", "List tasks, actors, jobs, workers, nodes or objects."),
     "get": ("ftray.cli.get", "Show all details of one task, actor, job, node or object."),

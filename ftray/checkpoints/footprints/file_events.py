@@ -4,7 +4,7 @@ Role: shell. The hook never raises an error of its own. It cannot be removed, so
 to the handlers of the present session.
 
 pyarrow and polars open files in native code, without events. They pass each path through `os.path.expanduser` first,
-so that function is wrapped.
+so that function is wrapped. So is `os.path.realpath`, because a link that a task has resolved may be changed later.
 
 Rejected: replacing `open` (preloaded libraries hold the original); reading /proc/self/fd (it misses short reads).
 """
@@ -16,18 +16,20 @@ import re
 import sys
 from collections.abc import Callable
 from functools import cache, wraps
+from itertools import takewhile
 from types import FrameType
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_command
-from ftray.checkpoints.footprints.records import Kind
+from ftray.checkpoints.footprints.records import FILES_MAX, Kind
 from ftray.checkpoints.footprints.task_files import Access, Use
 from ftray.checkpoints.watching import is_import
 from ftray.worker.runtime.interrupts import WRAPPER_CODE
 
 PATTERNS_MAX = 16
 _EXPANDED = "ftray.expanduser"
+_RESOLVED = "ftray.realpath"
 _NATIVE_READERS = ("pyarrow", "polars")
 _CODE_FINDERS = frozenset(
     ("importlib._bootstrap", "importlib.metadata", "importlib_metadata", "pkg_resources", "zipimport", "ctypes.util")
@@ -62,6 +64,7 @@ def _hook(event: str, arguments: tuple[Any, ...]) -> None:
 @cache
 def _install() -> None:
     expanduser = os.path.expanduser
+    realpath = os.path.realpath
 
     @wraps(expanduser)
     def watched_expanduser(path: Any) -> Any:
@@ -71,7 +74,15 @@ def _install() -> None:
             _hook(_EXPANDED, (expanded,))
         return expanded
 
+    @wraps(realpath)
+    def watched_realpath(filename: Any, **options: Any) -> Any:
+        resolved = realpath(filename, **options)
+        if resolved != os.path.abspath(filename):
+            _hook(_RESOLVED, (filename, resolved))
+        return resolved
+
     os.path.expanduser = watched_expanduser
+    os.path.realpath = watched_realpath
     sys.addaudithook(_hook)
 
 
@@ -114,6 +125,8 @@ class FileEvents:
         self._on_access = on_access
         self.patterns: set[str] = set()
         """The parts of the running task's glob patterns. A glob lists its folders lazily, so all of them apply."""
+        self._links: dict[bytes, bytes] = {}
+        """The paths with symbolic links that the running task has resolved, by their targets."""
         _install()
         _handlers.update(
             {
@@ -121,19 +134,24 @@ class FileEvents:
                 "os.listdir": self._on_listing,
                 "os.scandir": self._on_listing,
                 "glob.glob": lambda origin, pattern, recursive: self._on_glob(os.fsdecode(pattern)),
-                "pathlib.Path.glob": lambda origin, folder, pattern: self._on_glob(str(pattern)),
-                "pathlib.Path.rglob": lambda origin, folder, pattern: self._on_glob(f"**/{pattern}"),
+                "pathlib.Path.glob": self._on_path_glob,
+                "pathlib.Path.rglob": lambda origin, folder, text: self._on_path_glob(origin, folder, f"**/{text}"),
                 "os.mkdir": self._on_mkdir,
                 "os.rename": lambda origin, source, target, *folders: self._emit(origin, target, Use.WRITE),
                 "sqlite3.connect": self._on_database,
                 "subprocess.Popen": lambda origin, program, words, folder, env: self._on_command(origin, words, folder),
                 "os.system": self._on_command,
                 _EXPANDED: self._on_native_path,
+                _RESOLVED: self._on_resolved,
             }
         )
 
     def close(self) -> None:
         _handlers.clear()
+
+    def on_task_ended(self) -> None:
+        self.patterns.clear()
+        self._links.clear()
 
     def _emit(
         self, origin: Origin, given: Any, use: Use, kind: Kind = Kind.INPUT, patterns: tuple[str, ...] = ()
@@ -147,6 +165,22 @@ class FileEvents:
         by_library = not all(module.startswith("pathlib") for module in origin.modules)
         if not self._roots.is_ignored(path, by_library):
             self._on_access(Access(path, not spelled.startswith(b"/"), use, kind, patterns), origin)
+            if linked := self._through_link(path):
+                access = Access(os.path.abspath(linked), not linked.startswith(b"/"), use, kind, patterns)
+                self._on_access(access, origin)
+
+    def _through_link(self, path: bytes) -> bytes:
+        """The same file below a link that the task has resolved; empty if there is none."""
+        target = path if self._links else b""
+        while target and target not in self._links:
+            target = target.rpartition(b"/")[0]
+        return self._links[target] + path[len(target) :] if target else b""
+
+    def _on_resolved(self, origin: Origin, given: Any, resolved: Any) -> None:
+        link = os.fsencode(given)
+        if self._is_wanted(origin) and len(self._links) < FILES_MAX and b"/../" not in link:
+            if not self._roots.is_ignored(os.path.abspath(link), by_library=False):
+                self._links[os.fsencode(resolved)] = link
 
     def _on_open(self, origin: Origin, path: Any, mode: str | None, flags: int) -> None:
         if flags & os.O_APPEND:
@@ -165,6 +199,13 @@ class FileEvents:
         *folders, last = (pattern if pattern.isprintable() else "*").rstrip("/").split("/")
         self.patterns.update(part + "/" for part in folders if _WILDCARD.search(part))
         self.patterns.add(last or "*")
+
+    def _on_path_glob(self, origin: Origin, folder: Any, pattern: Any) -> None:
+        """`Path.glob` does not try to list a folder that is absent."""
+        self._on_glob(str(pattern))
+        start = os.path.join(folder, *takewhile(lambda part: not _WILDCARD.search(part), str(pattern).split("/")))
+        if not os.path.exists(start):
+            self._emit(origin, start, Use.READ)
 
     def _on_listing(self, origin: Origin, path: Any) -> None:
         is_filtered = len(self.patterns) <= PATTERNS_MAX and _is_in_glob(sys._getframe())

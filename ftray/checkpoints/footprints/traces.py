@@ -195,7 +195,7 @@ class Tracer:
             if trace is not None:
                 self.traces.pop(trace.context, None)
             if self._events is not None and not self.traces:
-                self._events.patterns.clear()
+                self._events.on_task_ended()
 
     def flush(self, trace: Trace) -> Footprint:
         """Sends and returns what a task has done since the last call, before it yields or saves its progress."""

@@ -84,6 +84,7 @@ WAYS = {
     "template": ("tools.ENGINE.render('page.html')", "page.html", "<N>"),
     "globbed": ("len(glob.glob('*.csv'))", "<N>.csv", ""),
     "recursive": ("len(list(Path('tree').rglob('*.dat')))", "tree/<N>/x.dat", ""),
+    "late_folder": ("1 + len(list(Path('late2').glob('*.dat')))", "late<N>/x.dat", ""),
     "listed": ("len(os.listdir('listed'))", "listed/<N>", ""),
     "script": ("int(subprocess.check_output(['sh', 'script.sh']))", "script.sh", "echo <N>"),
     "shell": ("int(subprocess.check_output('cat <x|cat', shell=True, cwd='shell'))", "shell/x", "<N>"),
@@ -115,6 +116,18 @@ def test_an_edit_reruns_the_calls_that_have_used_the_file_and_a_move_reruns_none
         project.folder = shutil.copytree(project.folder, project.folder.with_name(edited[0]), copy_function=shutil.copy)
     assert set(run.values.values()) == {2}
     assert "beside_task: 2 ran because the file query.sql changed" in run.log
+
+
+def test_a_resolved_link_counts(project):
+    job = job_of({"linked": "(Path('current').resolve() / 'x').read_text()"}, "from pathlib import Path")
+    project.write({"job.py": job, "v1/x": "1", "v2/x": "2"})
+    link = project.folder / "current"
+    link.symlink_to("v1")
+    project.run()
+    assert not project.run().ran
+    link.unlink()
+    link.symlink_to("v2")
+    assert set(project.run().values.values()) == {"2"}
 
 
 def test_the_files_of_libraries_and_databases_count(project):
