@@ -21,6 +21,7 @@ from support.plants.cluster_plants import skip, wrap
 
 from ftray import system
 from ftray.durable.actor.commits import Committer
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import IN_STORE
 from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
@@ -31,7 +32,6 @@ from ftray.tasks.actor_calls import ActorCalls
 from ftray.worker import main as worker_main
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.submission.copied_results import CopiedResults
 
 FIRST_SEED = 800_000
 CPU_S_MAX = 480.0
@@ -66,7 +66,7 @@ def prefetch_to_no_node_never_completes():
 
 @fixed_by("a40767e3")
 def copies_of_unread_stream_items_are_never_freed():
-    skip(CopiedResults, "_free_if_unused")
+    skip(Reconstruction, "on_unused")
 
 
 @fixed_by("4d7dead4")
