@@ -173,7 +173,9 @@ class Rollback:
                 run.forget_earlier_values()
                 recovery.discard_staged(run)
         changed = [x for x in plan.changed if x in self._entries]
-        if holds:
-            self._references.hold_while_rerunning(changed)
+        # A reader may be waiting for a container that only its withdrawn pointers hold.
+        sliced = [x for x in (plan.task, *(reader.task for reader in plan.readers.values())) if x.slices]
+        containers = [x for task in sliced if (x := return_id(task.task_id, task.num_returns)) in self._entries]
+        self._references.hold_while_rerunning([*containers, *changed] if holds else containers)
         for object_id in (*changed, *(x for reader in plan.readers.values() for x in reader.result_ids())):
             recovery.withdraw(object_id)

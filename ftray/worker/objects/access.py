@@ -553,6 +553,7 @@ class ObjectAccess(StoreClient):
         self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True
     ) -> list[Any]:
         """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
+        rollbacks = self.uses.rollbacks
         slices = [slice_in(data) for _, data in pointers]
         containers = dict[bytes, ObjectRef[Any]]()
         for (object_id, data), (container_id, _, _) in zip(pointers, slices):
@@ -566,21 +567,42 @@ class ObjectAccess(StoreClient):
             raise ArgumentsPendingError(list(containers)) from None
         if failed is not None:
             raise self.error_of(failed)
-        return self.load_slices(slices, timeout_s, patient)
+
+        def are_replaced() -> bool:
+            """After a rollback the returns may be no slices, and then nothing holds their container."""
+            return self.uses.rollbacks != rollbacks and all(x in self.runtime.entries for x, _ in pointers)
+
+        values = self.load_slices(slices, timeout_s, patient, are_replaced)
+        return values or [self.load_ready(object_id, timeout_s, patient) for object_id, _ in pointers]
 
     def _keeps_container(self, object_id: bytes, container_id: bytes) -> bool:
         """Whether a return of this owner holds the container. A further reference would prevent its trimming."""
         entry = self.runtime.entries.get(object_id)
         return entry is not None and entry.owner is None and container_id in (entry.contains or ())
 
-    def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
-        """As `load_stored`. The caller holds the containers."""
+    def load_slices(
+        self,
+        slices: list[Slice],
+        timeout_s: float | None = None,
+        patient: bool = True,
+        are_replaced: Callable[[], bool] = lambda: False,
+    ) -> list[Any]:
+        """As `load_stored`. The caller holds the containers. Returns no values if the slices `are_replaced`."""
         from ftray.worker.objects.slices import SliceRead  # few processes need it
 
         read = SliceRead(self, self._raylet, slices)
+
+        def attempt(left_s: float | None) -> list[bytes]:
+            try:
+                return [] if are_replaced() else read.attempt(left_s)
+            except (UnreadableError, ObjectLostError, KeyError):
+                if are_replaced():
+                    return []
+                raise
+
         found = None
         while found is None:
-            found = self._with_recovery(read.attempt, timeout_s, patient)
+            found = self._with_recovery(attempt, timeout_s, patient)
         return list(map(deserialize, found))  # they have no references
 
     def load(self, object_id: bytes, data: Any) -> Any:

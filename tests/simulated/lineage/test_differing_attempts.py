@@ -268,3 +268,12 @@ def test_the_late_cancellation_of_an_earlier_attempt_does_not_cancel_the_task(cl
         core.peers.link_to(lease.worker_id, lease.endpoint).send(CancelTask(task_id, False, False, 0, True))
         core.runtime.flush()
     assert get(ref) == 2
+@pytest.mark.parametrize("reader", ["owner", "task", "borrower"])
+@simulated(nodes=0)
+def test_a_reader_that_waits_for_a_slice_gets_its_replacement(cluster, reader):
+    node = start(cluster)
+    pieces = deal.options(num_returns=20).remote(20, 20_000)
+    lose(cluster, node, *pieces)
+    if reader != "owner":
+        assert get(origin.remote(pieces[3] if reader == "task" else [pieces[3]])) == 1
+    assert {number for number, _ in get(pieces)} == {1}
