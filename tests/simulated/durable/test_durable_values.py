@@ -397,7 +397,7 @@ def test_a_yielded_reference_is_kept_through_crashes_although_its_generator_is_r
     network = cluster.world.cluster.network
     path = [(cluster.world.cluster.home.machine, far.machine)]
     network.cut(path)
-    items = shelf.take_and_raise_once.options(retry_exceptions=True).remote()
+    items = shelf.take_and_raise_once.options(retry_exceptions=True, accept_differences=True).remote()
     (ref,) = get(next(items))
     for _ in range(2):
         time.sleep(0.3)  # for a receipt, or a restart

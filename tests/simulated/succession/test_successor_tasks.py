@@ -40,7 +40,7 @@ def wait_for_run(runs, number):
     wait_until(lambda: len(runs.read_text()) == number, TIMEOUT_S, f"run {number} starts")
 
 
-@ftray.remote(num_cpus=0, num_returns=4)
+@ftray.remote(num_cpus=0, num_returns=4, accept_differences=True)
 def parts(runs):
     """Each result says which run has made it."""
     return [(count_run(runs), bytes(LARGE))] * 4
@@ -103,7 +103,7 @@ def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(
 
 def fan_out(maker, runs):
     """Finished results on the node `near`, whose inputs come from one task and are freed."""
-    refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
+    refs = [same.options(resources={"near": 1}, accept_differences=True).remote(x) for x in parts.remote(runs)]
     return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
 
 
