@@ -119,7 +119,7 @@ class TestMemory:
         assert [each["kind"] for each in report["problems"]] == ["unreachable"]
         assert report["pinned_bytes"] - report["reachable_bytes"] >= 300_000
         with core.runtime.lock:
-            freed(bytes.fromhex(report["problems"][0]["object_id"]))
+            freed(bytes.fromhex(report["problems"][0]["object_id"]), core.runtime.node_id)
         wait_until(lambda: not look()["problems"])
 
 
