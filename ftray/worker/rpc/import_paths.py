@@ -15,10 +15,12 @@ Rejected: notifying workers of each change (`sys.path` is a plain list, with no 
 
 from __future__ import annotations
 
+import _imp
 import importlib
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
@@ -168,6 +170,21 @@ def on_query(peer: PeerHello, query: GetImportPaths, reply: Reply) -> None:
     reply(msgspec.json.encode({query.what: present()}))
 
 
+@contextmanager
+def _without_import_lock() -> Iterator[None]:
+    """Python calls finders under its global import lock, which a thread that holds the runtime's lock may need."""
+    depth = 0
+    try:
+        with suppress(RuntimeError):  # This thread holds it no more.
+            while True:
+                _imp.release_lock()
+                depth += 1
+        yield
+    finally:
+        for _ in range(depth):
+            _imp.acquire_lock()
+
+
 class JobFinder:
     """Import finder that retries a missing module with the driver's current path."""
 
@@ -186,7 +203,8 @@ class JobFinder:
         """Implements the import finder protocol: None if the module is not found."""
         if path is not None or self.driver is None or not self._may_ask(name):
             return None
-        paths = self._ask(self.driver)
+        with _without_import_lock():
+            paths = self._ask(self.driver)
         if paths is None:
             return None
         adopt(paths)

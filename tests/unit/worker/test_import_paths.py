@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import _imp
+import importlib.util
+import sys
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -9,7 +13,7 @@ from hypothesis import strategies as st
 
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR
-from ftray.worker.rpc.import_paths import LENGTH_BYTES, STAMP, merged, unstamped
+from ftray.worker.rpc.import_paths import LENGTH_BYTES, STAMP, JobFinder, Stamp, merged, unstamped
 
 BASE = ["/zip", "/lib", "/site"]
 
@@ -51,3 +55,13 @@ def test_code_from_another_python_is_refused_before_it_is_loaded() -> None:
     assert unstamped(exported()) == unstamped(exported(PYTHON_MINOR)) == b"code"
     with pytest.raises(FtrayError, match=f"Python 3.{PYTHON_MINOR}.*Python 3.{PYTHON_MINOR + 1}"):
         unstamped(exported(PYTHON_MINOR + 1))
+def test_other_threads_can_import_while_the_finder_asks_the_driver(monkeypatch):
+    """The loop's thread imports under the runtime's lock, for which the finder waits."""
+    was_locked = []
+    finder = JobFinder(None, None)
+    finder.driver = Stamp(b"driver", "")
+    monkeypatch.setattr(finder, "_may_ask", lambda name: True)
+    monkeypatch.setattr(finder, "_ask", lambda driver: was_locked.append(_imp.lock_held()))
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
+    assert importlib.util.find_spec("absent_module") is None
+    assert was_locked == [False]
