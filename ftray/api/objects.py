@@ -88,9 +88,28 @@ def get(
     progress: bool | None = None,
 ) -> list[Any]: ...
 @overload
-def get(*, object_refs: Any, timeout: float | None = None, progress: bool | None = None) -> Any: ...
 def get(
-    refs: Any = None, *, timeout: float | None = None, progress: bool | None = None, object_refs: Any = None
+    refs: Sequence[ObjectRef[Any] | ObjectRefGenerator[Any]],
+    *,
+    timeout: float | None = None,
+    progress: bool | None = None,
+    return_exceptions: bool,
+) -> list[Any]: ...
+@overload
+def get(
+    refs: ObjectRef[R], *, timeout: float | None = None, progress: bool | None = None, return_exceptions: bool
+) -> R | Exception: ...
+@overload
+def get(
+    *, object_refs: Any, timeout: float | None = None, progress: bool | None = None, return_exceptions: bool = False
+) -> Any: ...
+def get(
+    refs: Any = None,
+    *,
+    timeout: float | None = None,
+    progress: bool | None = None,
+    return_exceptions: bool = False,
+    object_refs: Any = None,
 ) -> Any:
     """Returns the value of a reference, or the values of a list of references. Blocks until they are available.
 
@@ -99,6 +118,9 @@ def get(
     `timeout` is in seconds; 0 does not block. A task's exception is re-raised as an instance of both its own type and
     TaskError. Raises GetTimeoutError (which describes the pending work), WorkerCrashedError, ActorDiedError,
     ObjectLostError and its subclasses, ForeignRefError, and TypeError for a non-reference.
+
+    With `return_exceptions`, it waits for all references, and returns each error in place of its value. The call's own
+    timeout, Ctrl-C and the end of the session still raise.
 
     `progress=True` shows a progress bar if the call takes over a second; None follows `init(progress=...)`.
     `object_refs` is Ray's name for `refs`.
@@ -110,12 +132,14 @@ def get(
         from ftray.api.display.progress import tracking
 
         with tracking(core, "get", refs, progress):
-            return get(refs, timeout=timeout, progress=False)
+            return get(refs, timeout=timeout, progress=False, return_exceptions=return_exceptions)
     check_timeout(timeout)
     try:
         if isinstance(refs, ObjectRef):
             if refs._objects is not core.objects:
                 check_current(refs)
+            if return_exceptions:
+                return core.objects.get((refs,), timeout, returns_errors=True)[0]
             return core.objects.get_one(refs, timeout)
         if isinstance(refs, ObjectRefGenerator):
             check_current(refs._ftray_completion_ref)
@@ -125,9 +149,10 @@ def get(
         generators: list[Any] = []
         checked = check_refs(refs, "get", generators)
         if generators:
-            values = iter(core.objects.get([each for each in checked if isinstance(each, ObjectRef)], timeout))
+            plain = [each for each in checked if isinstance(each, ObjectRef)]
+            values = iter(core.objects.get(plain, timeout, return_exceptions))
             return [next(values) if isinstance(each, ObjectRef) else each for each in checked]
-        return core.objects.get(checked, timeout)
+        return core.objects.get(checked, timeout, return_exceptions)
     finally:
         if deferred:
             deliver_signals()

@@ -40,6 +40,7 @@ def as_completed(
     *,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: Literal[False] = False,
+    return_exceptions: Literal[False] = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[R]: ...
@@ -49,6 +50,7 @@ def as_completed(
     *,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: bool = False,
+    return_exceptions: bool = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[Any]: ...
@@ -57,6 +59,7 @@ def as_completed(
     *,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: bool = False,
+    return_exceptions: bool = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[Any]:
@@ -65,8 +68,10 @@ def as_completed(
     With `yield_obj_refs` it yields the references instead. `timeout` is in seconds, for the whole iteration, counted
     from this call. At most `chunk_size` ready values are read from the store at a time.
 
-    `next()` raises a task's error in place of its result, and iteration can continue. It raises GetTimeoutError on
-    timeout. Raises TypeError unless given a list of references, ValueError for duplicates or a `chunk_size` below 1.
+    `next()` raises a task's error in place of its result, and iteration can continue. With `return_exceptions` it
+    returns the error instead. It always raises GetTimeoutError on timeout.
+
+    Raises TypeError unless given a list of references, ValueError for duplicates or a `chunk_size` below 1.
 
     `fetch_local` is accepted for Ray's programs, and changes nothing.
     """
@@ -78,7 +83,7 @@ def as_completed(
     checked = check_refs(given, "util.as_completed")
     check_integer("chunk_size", chunk_size, "as_completed", 1)
     check_timeout(timeout)
-    completions: Completions[Any] = Completions(get_core(checked), chunk_size, yield_obj_refs, timeout)
+    completions = Completions[Any](get_core(checked), chunk_size, yield_obj_refs, return_exceptions, timeout)
     completions.add(checked)
     return completions
 
@@ -91,6 +96,7 @@ def map_unordered(
     backpressure_size: int | None = DEFAULT_BACKPRESSURE_SIZE,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: Literal[False] = False,
+    return_exceptions: Literal[False] = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[R]: ...
@@ -102,6 +108,7 @@ def map_unordered(
     backpressure_size: int | None = DEFAULT_BACKPRESSURE_SIZE,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: Literal[False] = False,
+    return_exceptions: Literal[False] = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[R]: ...
@@ -113,6 +120,7 @@ def map_unordered(
     backpressure_size: int | None = DEFAULT_BACKPRESSURE_SIZE,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: bool = False,
+    return_exceptions: bool = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[Any]: ...
@@ -123,6 +131,7 @@ def map_unordered(
     backpressure_size: int | None = DEFAULT_BACKPRESSURE_SIZE,
     chunk_size: int = DEFAULT_CHUNK_SIZE,
     yield_obj_refs: bool = False,
+    return_exceptions: bool = False,
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[Any]:
@@ -142,16 +151,19 @@ def map_unordered(
         check_integer("backpressure_size", backpressure_size, "map_unordered", 1)
     check_integer("chunk_size", chunk_size, "map_unordered", 1)
     check_timeout(timeout)
-    return _Mapped(submit, iter(items), backpressure_size, chunk_size, yield_obj_refs, timeout)
+    return _Mapped(submit, iter(items), backpressure_size, chunk_size, yield_obj_refs, return_exceptions, timeout)
 
 
 class Completions(Iterator[R]):
     """The iterator that `as_completed` returns. `close()` releases the remaining results. Not thread-safe."""
 
-    def __init__(self, core: Core, chunk_size: int, yield_obj_refs: bool, timeout_s: float | None) -> None:
+    def __init__(
+        self, core: Core, chunk_size: int, yield_obj_refs: bool, return_exceptions: bool, timeout_s: float | None
+    ) -> None:
         self._core = core
         self._chunk_size = chunk_size
         self._yield_obj_refs = yield_obj_refs
+        self._return_exceptions = return_exceptions
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._held: dict[bytes, ObjectRef[Any]] = {}
@@ -186,7 +198,7 @@ class Completions(Iterator[R]):
         elif object_id in self._read:
             result = self._read.pop(object_id)
         else:
-            result = self._core.objects.get((ref,), None)[0]
+            result = self._core.objects.get((ref,), None, self._return_exceptions)[0]
         return result  # type: ignore[no-any-return]
 
     def _next_batch(self) -> None:
@@ -243,9 +255,10 @@ class _Mapped(Completions[Any]):
         limit: int | None,
         chunk_size: int,
         yield_obj_refs: bool,
+        return_exceptions: bool,
         timeout_s: float | None,
     ) -> None:
-        super().__init__(get_core(), chunk_size, yield_obj_refs, timeout_s)
+        super().__init__(get_core(), chunk_size, yield_obj_refs, return_exceptions, timeout_s)
         self._submit = submit
         self._items: Iterator[Any] | None = items
         self._limit = limit

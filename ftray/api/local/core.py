@@ -145,9 +145,9 @@ class LocalObjects(ObjectAccess):
 
     streams: LocalStreams
 
-    def wait_ready(self, refs: Sequence[Any], timeout_s: float | None) -> Entry | None:
+    def wait_ready(self, refs: Sequence[Any], timeout_s: float | None, stops_at_error: bool = True) -> Entry | None:
         self.streams.drive([ref._id for ref in refs])
-        return super().wait_ready(refs, timeout_s)
+        return super().wait_ready(refs, timeout_s, stops_at_error)
 
     def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]]) -> Entry | None:
         """`wait_ready` for the dependencies of a call."""

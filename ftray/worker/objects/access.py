@@ -38,6 +38,7 @@ from ftray.tasks.kept_results import KeptResults
 from ftray.wire import values as kinds
 from ftray.wire.messages import ObjectsLost, PeerHello, PushActorTask, PushTask, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE
+from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.objects.error_reports import ErrorReports
 from ftray.worker.objects.refs import ObjectRef
@@ -54,7 +55,7 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import GetWaiter, Listeners, Waiter, block
+from ftray.worker.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
 
@@ -194,7 +195,7 @@ class ObjectAccess(StoreClient):
         self.resolving.pop(owner, None)
         if stored:  # a waiter that saw them ready may still wait for others
             for waiter in list(self.waits):
-                for ref in waiter.refs if isinstance(waiter, GetWaiter) else ():
+                for ref in waiter.refs if type(waiter) is GetWaiter else ():
                     if ref._id in stored:
                         waiter.ready(ref._id, self.runtime.entries[ref._id])
 
@@ -309,8 +310,8 @@ class ObjectAccess(StoreClient):
 
     # --- get ---------------------------------------------------------------------------------------------------------
 
-    def wait_ready(self, refs: Sequence[Any], timeout_s: float | None) -> Entry | None:
-        """Blocks until all are ready, or returns a failed entry as soon as there is one.
+    def wait_ready(self, refs: Sequence[Any], timeout_s: float | None, stops_at_error: bool = True) -> Entry | None:
+        """Blocks until all are ready. If it `stops_at_error`, it returns a failed entry as soon as there is one.
 
         If several have already failed, returns the first in the list. Raises GetTimeoutError naming the missing ones.
         """
@@ -330,11 +331,11 @@ class ObjectAccess(StoreClient):
                     continue  # nearly always
                 if state is PENDING:
                     pending.append(ref._id)
-                elif state is FAILED:
+                elif state is FAILED and stops_at_error:
                     return entry
             if not pending:
                 return None
-            waiter = GetWaiter(len(pending), refs)
+            waiter = (GetWaiter if stops_at_error else OutcomeWaiter)(len(pending), refs)
             borrowed: list[bytes] = []
             for object_id in pending:
                 entry = entries[object_id]
@@ -488,20 +489,21 @@ class ObjectAccess(StoreClient):
                 return self.load_stored([ref._id], left)[0]
         return self.get((ref,), timeout_s)[0]
 
-    def get(self, refs: Sequence[Any], timeout_s: float | None) -> list[Any]:
-        """The values, in order; raises the first error as soon as it is known."""
+    def get(self, refs: Sequence[Any], timeout_s: float | None, returns_errors: bool = False) -> list[Any]:
+        """The values, in order. Raises the first error as soon as it is known, unless it `returns_errors`."""
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
-        failed = self.wait_ready(refs, timeout_s)
+        failed = self.wait_ready(refs, timeout_s, not returns_errors)
         if failed is not None:
             self.dismiss_errors(refs)  # The caller has asked for all, and can get only one.
             raise self.error_of(failed)
         uses = self.uses
         rollbacks = uses.rollbacks
-        values = self._load_all(refs, deadline)
+        load = self._load_outcomes if returns_errors else self._load_all
+        values = load(refs, deadline)
         while (uses.tasks or uses.rollbacks != rollbacks) and not self.mark_seen([x._id for x in refs], rollbacks):
             rollbacks = uses.rollbacks
             values.clear()
-            values = self._load_all(refs, deadline)
+            values = load(refs, deadline)
         return values
 
     def mark_seen(self, object_ids: Iterable[bytes], rollbacks: int) -> bool:
@@ -548,6 +550,24 @@ class ObjectAccess(StoreClient):
             for index, value in zip(pointers, self.load_pointers(list(pointers.values()), left), strict=True):
                 values[index] = value
         return values
+
+    def _load_outcomes(self, refs: Sequence[Any], deadline: float | None) -> list[Any]:
+        """The value or error of each object that was ready. Raises what concerns the caller instead of an object: its
+        timeout, an exception of its signal handler, or the end of its session."""
+        self.runtime.check_open()
+        entries = self.runtime.entries
+        errors = {x._id: self.error_of(entry) for x in refs if (entry := entries.get(x._id)) and entry.state is FAILED}
+        others = [ref for ref in refs if ref._id not in errors]
+        try:
+            values = iter(self._load_all(others, deadline))
+        except FtrayError as error:
+            if type(error) is GetTimeoutError or raised_by_handler(error) or self.runtime.closed:
+                raise
+            if len(others) == 1:
+                values = iter([copy(error)])  # Its traceback would keep all objects of the batch alive.
+            else:
+                values = iter([self._load_outcomes((ref,), deadline)[0] for ref in others])
+        return [errors[ref._id] if ref._id in errors else next(values) for ref in refs]
 
     def load_pointers(
         self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True

@@ -64,6 +64,13 @@ class GetWaiter(Waiter):
             wake(self.lock)
 
 
+class OutcomeWaiter(GetWaiter):
+    """A waiter that needs each object's value or error, so it does not stop at an error."""
+
+    __slots__ = ()
+    ready = Waiter.ready
+
+
 class Answer:
     """A slot in which a thread waits for the reply to one request."""
 
