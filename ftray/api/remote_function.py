@@ -342,6 +342,8 @@ def remote(*args: Any, **options: Any) -> Any:
     - `max_retries` (int; default: 3): how often the task runs again after its worker dies; -1 is unlimited. Unless it
       is set, the loss of a node counts against the setting `task_node_retries` instead.
     - `retry_exceptions` (bool or list of types; default: `False`): the exceptions of the task that also cause a retry.
+    - `retry_delay_s` (number; default: 0): the seconds before the first retry after an exception, crash or timeout.
+      The delay doubles with each retry, up to 64 times this value. The task holds no resources meanwhile.
     - `timeout_s` (number; default: none): an attempt that runs for longer is killed, and retried within `max_retries`.
     - `accept_differences` (bool; default: `False`): whether values of different attempts may be combined although they
       differ, as independent samples may. Otherwise ftray repairs such a difference, or reports it.

@@ -120,7 +120,7 @@ class ActorCalls:
         """The number of calls in flight that have a concurrency group."""
         self.out_of_order = False
         self.waiting: dict[bytes, TaskRecord] = {}
-        """Reruns and out-of-order calls with pending arguments."""
+        """Reruns and out-of-order calls with pending arguments, and PAUSED calls whose retries are delayed."""
         self.pending_max = -1
         """The most unfinished calls (`max_pending_calls`); -1 is no limit."""
         self.taken_out = 0
@@ -256,7 +256,7 @@ class ActorCalls:
 
     def take_out(self, task: TaskRecord) -> bool:
         """Removes a call that has not been pushed. False if it is not queued."""
-        if task.state not in _IN_QUEUE:
+        if task.state not in _IN_QUEUE and task.task_id not in self.waiting:
             return False
         self.tasks.move(task, TAKEN)
         if self.waiting.pop(task.task_id, None) is None:

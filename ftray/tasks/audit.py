@@ -68,7 +68,9 @@ def _places(
         yield from ((task, SENT, "flight at its actor") for task in calls.inflight.values())
         queued = [*calls.queue, *(x for lane in calls.lanes.values() for x in lane.queue), *calls.waiting.values()]
         live = [task for task in queued if task.state is not ENDED]
-        yield from ((task, WAITING if task.deps_left else QUEUED, "the queue of its actor") for task in live)
+        for task in live:
+            when_ready = PAUSED if task.task_id in calls.waiting else QUEUED
+            yield task, WAITING if task.deps_left else when_ready, "the queue of its actor"
         if len(queued) - len(live) != calls.taken_out:
             raise AssertionError(f"the calls that were taken out of the queue of {calls.name} are miscounted")
 

@@ -141,6 +141,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     losses: Losses | None = None
     """The task's attempts that ended with the loss of their nodes."""
     idempotency_key: str = ""
+    delays: int = 0
+    """How many retries of this run have been delayed by `retry_delay_s`."""
 
     @property
     def result_count(self) -> int:
@@ -162,6 +164,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             pursued=False,
             wave=0,
             losses=None,
+            delays=0,
         )
         if self.saved_retries is not None:
             copy.retries_left, copy.node_retries_left = self.saved_retries

@@ -10,12 +10,16 @@ from the task's node budget (`TaskRecord.spend_node_retry`).
 | it ran for longer than `timeout_s` | `max_retries` | prefers another node |
 | its node was lost | the node budget, of each task in flight | runs anywhere, unless the task kills its nodes |
 | its node's store and disk are full | the node budget, once for each node | waits for another node |
+
+Only the first three are delayed by `retry_delay_s`, since the others say nothing about the task.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from zlib import crc32
 
+from ftray.backoff import Backoff
 from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.node_failures import NodeFailures
 from ftray.tasks.records import TaskRecord
@@ -31,6 +35,10 @@ FULL_NODES_MAX = 5
 """An object that did not fit on so many nodes is too large, and must not get the whole cluster avoided."""
 _PASSED_ON = "ftray.exceptions.TaskError"
 """A base class of errors that came from another task, and so say nothing about this node."""
+DELAY_FACTORS = Backoff(1, 64)
+JITTER_SHARE = 0.25
+"""A delay is longer by up to this share, so that tasks which have failed together do not retry together."""
+AWAITS_RETRY = "has failed, and waits for its next attempt (retry_delay_s)"
 
 
 def is_retriable(task: TaskRecord, failure: TaskFailed) -> bool:
@@ -43,10 +51,21 @@ def is_retriable(task: TaskRecord, failure: TaskFailed) -> bool:
     return bool(allowed) and not (failure.exits and _ENDS.intersection(failure.mro))
 
 
+def next_delay_s(task: TaskRecord) -> float:
+    """Counts a delayed retry, and returns its delay."""
+    factor = DELAY_FACTORS.pause(task.delays)
+    task.delays += 1
+    jitter = JITTER_SHARE * crc32(task.task_id) / 2**32
+    return task.options.retry_delay_s * factor * (1 + jitter)
+
+
 class Retries:
     """Queues failed tasks again. `avoids_nodes()` says whether the settings allow avoiding nodes."""
 
-    __slots__ = ("_avoids_nodes", "_dispatcher", "has_peers", "nodes")
+    __slots__ = ("_avoids_nodes", "_dispatcher", "has_peers", "nodes", "retry_later")
+
+    retry_later: Callable[[Lease, TaskRecord, float, str], None]
+    """`TaskSubmitter.retry_later`, which the submitter sets."""
 
     def __init__(self, dispatcher: TaskDispatcher, avoids_nodes: Callable[[], bool]) -> None:
         self._dispatcher = dispatcher
@@ -60,16 +79,16 @@ class Retries:
         if task.cancelled:
             return False
         raised_here = _PASSED_ON not in failure.mro
-        retried = False
+        needs_space = False
         if raised_here and self.has_peers and _NODE_FULL.intersection(failure.mro):
             if lease.node_id not in task.full_nodes and len(task.full_nodes) < FULL_NODES_MAX:
-                retried = task.spend_node_retry()
+                needs_space = task.spend_node_retry()
                 task.full_nodes += (lease.node_id,)
-        retried = retried or (is_retriable(task, failure) and task.spend_retry())
+        retried = needs_space or (is_retriable(task, failure) and task.spend_retry())
         if raised_here and self.has_peers and self._avoids_nodes():
             self.nodes.on_failure(task, lease, now_ms, False, retried and not task.retries_left)
         if retried:
-            self._requeue(lease, task)
+            self._requeue(lease, task, may_delay=not needs_space)
         return retried
 
     def on_crash(self, lease: Lease, task: TaskRecord, now_ms: float) -> bool:
@@ -78,7 +97,7 @@ class Retries:
         if self.has_peers and self._avoids_nodes():
             self.nodes.on_failure(task, lease, now_ms, True, retried and not task.retries_left)
         if retried:
-            self._requeue(lease, task)
+            self._requeue(lease, task, may_delay=True)
         return retried
 
     def on_node_lost(self, tasks: Sequence[TaskRecord]) -> list[TaskRecord]:
@@ -97,11 +116,14 @@ class Retries:
             task.unstarted += 1
         self._dispatcher.requeue(tasks)
 
-    def _requeue(self, lease: Lease, task: TaskRecord) -> None:
+    def _requeue(self, lease: Lease, task: TaskRecord, may_delay: bool) -> None:
         if self.has_peers:
             task.cls = self._dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
             if task.cls is not lease.cls:
                 self._dispatcher.trim(lease.cls)
             elif task.cls.failed_on and lease.lease_id in self._dispatcher.leases:
                 self._dispatcher.close(lease)  # Another node may be free by now.
-        self._dispatcher.requeue([task])
+        if may_delay and task.options.retry_delay_s:
+            self.retry_later(lease, task, next_delay_s(task) * 1000.0, AWAITS_RETRY)
+        else:
+            self._dispatcher.requeue([task])

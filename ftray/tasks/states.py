@@ -72,7 +72,7 @@ TRANSITIONS: Final[dict[TaskState, dict[TaskState, str]]] = {
     THROTTLED: {QUEUED: "results were read, or cannot be", TAKEN: "removed"},
     SENT: {SETTLING: "reply, or worker lost", TAKEN: "not started", RACING: "backup"},
     RACING: {SENT: "one attempt left", SETTLING: "decisive attempt over"},
-    PAUSED: {SETTLING: "cause known, or pause over", ENDED: "failed or cancelled"},
+    PAUSED: {SETTLING: "cause known, or pause over", TAKEN: "a call is removed", ENDED: "failed or cancelled"},
     RETURNED: {ENDED: "checkpoint written, or cancelled"},
     TAKEN: {WAITING: "arguments pending", QUEUED: "ready", ENDED: "failed or cancelled"},
     SETTLING: {QUEUED: "retry", PAUSED: "no result", RETURNED: "checkpointed", ENDED: "finished or failed"},

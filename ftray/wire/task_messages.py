@@ -40,6 +40,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """The name in errors and status; empty for the function's own name."""
     retry_exceptions: bool | tuple[str, ...] = False
     """The exceptions that cause a retry: all, none, or the types with these `module.qualname`s."""
+    retry_delay_s: float = 0.0
+    """The delay before the first retry (`tasks/retries.py`); 0 means that retries start at once."""
     priority: float = 0.0
     timeout_s: float = 0.0
     """The longest running time of an attempt; 0 means unlimited."""

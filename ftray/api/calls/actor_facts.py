@@ -40,6 +40,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     read_only: bool = False
     """The method is declared not to change the state. False in the handles of earlier releases."""
     accept_differences: bool = False
+    retry_delay_s: float = 0.0
 
     def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
         """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
@@ -52,6 +53,8 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
             changes["max_task_retries"] = options["max_task_retries"]
         if options.get("retry_exceptions") is not None:
             changes["retry_exceptions"] = exception_names(options["retry_exceptions"])
+        if options.get("retry_delay_s") is not None:
+            changes["retry_delay_s"] = float(options["retry_delay_s"])
         if options.get("name") is not None:
             changes["name"] = options["name"]
         if options.get("read_only"):
@@ -68,6 +71,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
         return TaskOptions(
             name=self.name,
             retry_exceptions=self.retry_exceptions,
+            retry_delay_s=self.retry_delay_s,
             ahead_max=ahead_max if self.num_returns < 0 else 0,
             concurrency_group=self.group,
             labels=labels,

@@ -23,6 +23,7 @@ from ftray.wire.text import is_text
 NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
 NO_BOUND = -1
 TIMEOUT_MAX_S = 10**12
+RETRY_DELAY_MAX_S = 3_600
 IDEMPOTENCY_KEY_CHARS_MAX = 1_000
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
@@ -44,6 +45,7 @@ TASK_OPTIONS = frozenset(
         "max_calls",
         "max_retries",
         "retry_exceptions",
+        "retry_delay_s",
         "speculative",
         "accept_differences",
         "copies",
@@ -74,8 +76,18 @@ ACTOR_OPTIONS = frozenset(
     )
 )
 _COMMON_METHOD_OPTIONS = frozenset(
-    ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", "accept_differences")
-).union(AHEAD_OPTIONS, HINTS)
+    (
+        *AHEAD_OPTIONS,
+        *HINTS,
+        "num_returns",
+        "name",
+        "max_task_retries",
+        "retry_exceptions",
+        "retry_delay_s",
+        "concurrency_group",
+        "accept_differences",
+    )
+)
 METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"idempotency_key"}
 DECLARED_METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"read_only"}
 """The options of `ftray.method`. A caller cannot declare that a method only reads."""
@@ -186,6 +198,13 @@ def _check_seconds(name: str, value: Any, what: str) -> None:
         raise UsageValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
 
 
+def _check_delay(name: str, value: Any, what: str) -> None:
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise UsageTypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
+    if not 0 <= value <= RETRY_DELAY_MAX_S:  # type: ignore[operator]
+        raise UsageValueError(f"{name} of {what} must be from 0 to {RETRY_DELAY_MAX_S:,} seconds, not {value!r}")
+
+
 def _check_priority(name: str, value: Any, what: str) -> None:
     if isinstance(value, bool) or not isinstance(value, Real):
         raise UsageTypeError(f"{name} of {what} must be a number, not {value!r}")
@@ -271,6 +290,7 @@ VALUE_CHECKS: dict[str, Callable[[str, Any, str], object]] = {
     "num_returns": _check_return_count,
     "priority": _check_priority,
     "read_only": _check_bool,
+    "retry_delay_s": _check_delay,
     "retry_exceptions": _check_exception_types,
     "runtime_env": lambda name, value, what: RuntimeEnv.of(value),
     "speculative": _check_bool,
@@ -326,6 +346,7 @@ def task_options(
     return TaskOptions(
         name=options.get("name") or "",
         retry_exceptions=exception_names(options.get("retry_exceptions")),
+        retry_delay_s=float(options.get("retry_delay_s") or 0),
         priority=float(options.get("priority") or 0),
         timeout_s=0.0 if timeout_s is None or timeout_s > TIMEOUT_MAX_S else float(timeout_s),
         accept_differences=bool(options.get("accept_differences")),

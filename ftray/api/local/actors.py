@@ -34,6 +34,7 @@ from ftray.ids import WORKER_ID_BYTES
 from ftray.serialization.errors import remote_traceback
 from ftray.tasks.actor_calls import DEAD, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.retries import next_delay_s
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.execution.generators import iterate, only_async_value
@@ -142,6 +143,9 @@ class MethodCall(Call):
     async def coroutine(self) -> None:
         """Runs the call in an async actor's loop. Raises only on cancellation."""
         try:
+            if self.task.attempt and self.task.options.retry_delay_s:
+                assert self.local_actor.loop is not None
+                await self.local_actor.loop.sleep(next_delay_s(self.task))
             result = self.call()
             if must_await(result):
                 result = await result

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextvars
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -27,6 +28,7 @@ from ftray.ownership.objects import PENDING
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
 from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import next_delay_s
 from ftray.worker.execution.generators import iterate, only_value
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
@@ -150,6 +152,8 @@ class Call:
         """Runs one attempt. Returns True to retry."""
         self.scope = contextvars.copy_context()
         try:
+            if self.task.attempt and self.task.options.retry_delay_s:
+                time.sleep(next_delay_s(self.task))
             if self.deliver(self.scope.run(self.call)):
                 self.done()
         except BaseException as error:

@@ -22,6 +22,9 @@ class Loop(Protocol):
     def begin(self, work: Work) -> Callable[[], None]:
         """Runs a coroutine, which must not raise, until it finishes or suspends. Returns a cancel function."""
 
+    async def sleep(self, seconds: float) -> None:
+        """Suspends a coroutine of this loop."""
+
     def stop(self) -> None:
         """Stops the loop and its tasks. Thread-safe."""
 
@@ -81,6 +84,9 @@ class AsyncioLoop:
 
         return cancel
 
+    async def sleep(self, seconds: float) -> None:
+        await self._asyncio.sleep(seconds)
+
     def stop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
 
@@ -122,6 +128,9 @@ class TrioLoop:
             self._token.run_sync_soon(start)
             waits.wait()
         return lambda: self._token.run_sync_soon(scope.cancel)
+
+    async def sleep(self, seconds: float) -> None:
+        await self._trio.sleep(seconds)
 
     def stop(self) -> None:
         self._token.run_sync_soon(self._nursery.cancel_scope.cancel)

@@ -25,7 +25,7 @@ from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.tasks.actor_calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
 from ftray.tasks.records import TaskRecord
-from ftray.tasks.retries import is_retriable
+from ftray.tasks.retries import AWAITS_RETRY, is_retriable, next_delay_s
 from ftray.tasks.states import TAKEN
 from ftray.wire.durable_calls import with_key
 from ftray.wire.frames import PREFIX
@@ -446,14 +446,24 @@ class ActorSubmitter:
         if message.mro and is_retriable(task, message) and task.spend_retry():
             costs.add(work, useful=False)
             costs.on_retried(calls.site, task, task.attempt - 1, bytes(payload), message.work_us)
-            if task.key and calls.durable is not None:  # else the stored error would answer the retry
-                self._receipts.add(calls, task.key, True)
-            calls.requeue(task)
-            self.pump(calls)
+            if task.options.retry_delay_s:
+                calls.waiting[task.task_id] = task
+                self._tasks.pause_for(task, next_delay_s(task) * 1000.0, AWAITS_RETRY, self._retry)
+            else:
+                self._retry(task)
         else:
             costs.add(None if message.cancelled else work, useful=not task.rerun)
             task.last_run = (calls.site, message.work_us)
             self._tasks.fail(task, bytes(payload))
+
+    def _retry(self, task: TaskRecord) -> None:
+        calls: ActorCalls = task.actor
+        calls.waiting.pop(task.task_id, None)
+        if calls.durable is not None and not task.awaits_commit:
+            # Else the stored error would answer the retry. A restart during a delay has undone any earlier receipt.
+            self._receipts.add(calls, task.key or task.task_id, True)
+        calls.requeue(task)
+        self.pump(calls)
 
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""

@@ -112,12 +112,9 @@ class OomRetries:
         )
         self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
-        dispatcher = self._submitter.dispatcher
         if self._retries.has_peers:
-            task.cls = dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
-        dispatcher.lower_demand(lease.cls, dispatcher.demands)  # The node would replace the lease.
-        self._tasks.pause([task], "waits to be retried after an out-of-memory kill")
-        self._runtime.reactor.call_later(pause_ms, lambda: self._requeue(task))
+            task.cls = self._submitter.dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
+        self._submitter.retry_later(lease, task, pause_ms, "waits to be retried after an out-of-memory kill")
 
     def _retry_after_drain(self, lease: Lease, task: TaskRecord) -> None:
         if lease.cls.retriable:
@@ -126,10 +123,3 @@ class OomRetries:
             return
         why = f"{task.function.name} was killed, and cannot be retried (max_retries=0): {lease.kill_pending}"
         self._tasks.fail(task, WorkerCrashedError(why))
-
-    def _requeue(self, task: TaskRecord) -> None:
-        if self._runtime.closed or not self._tasks.resume(task):
-            return
-        self._submitter.dispatcher.requeue([task])
-        self._submitter.dispatch()
-        self._runtime.flush()

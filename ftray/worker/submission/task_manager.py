@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
@@ -472,6 +473,18 @@ class TaskManager:
         """Sets tasks aside whose attempts have ended without results. `reason` says what they wait for."""
         for task in tasks:
             self.table.park(task, PAUSED, reason)
+
+    def pause_for(self, task: TaskRecord, pause_ms: float, reason: str, requeue: Callable[[TaskRecord], None]) -> None:
+        """Pauses a task, and passes it to `requeue` after that time, unless it has ended or run meanwhile."""
+        self.table.park(task, PAUSED, reason)
+        # The timer has only the id, so that it does not keep the arguments of a cancelled task.
+        self._runtime.reactor.call_later(pause_ms, partial(self._end_pause, task.task_id, task.attempt, requeue))
+
+    def _end_pause(self, task_id: bytes, attempt: int, requeue: Callable[[TaskRecord], None]) -> None:
+        task = self.table.find(task_id)
+        if task is not None and task.attempt == attempt and not self._runtime.closed and self.resume(task):
+            requeue(task)
+            self._runtime.flush()
 
     def resume(self, task: TaskRecord) -> bool:
         """Resumes a paused task. Returns False if it has been cancelled or abandoned."""

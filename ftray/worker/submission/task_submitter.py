@@ -89,6 +89,7 @@ class TaskSubmitter:
         self._peers = peers
         self.dispatcher = dispatcher
         self._retries = retries
+        retries.retry_later = self.retry_later
         self._streams = streams
         self._tasks = tasks
         self._reconstruction = reconstruction
@@ -251,6 +252,16 @@ class TaskSubmitter:
         self._runtime.tick_soon()
         self.push()
         self.leases.send()
+
+    def retry_later(self, lease: Lease, task: TaskRecord, pause_ms: float, reason: str) -> None:
+        """Queues a task that has failed on this lease after a pause, in which it needs no lease."""
+        self.dispatcher.lower_demand(lease.cls, self.dispatcher.demands)  # The node would replace a lost lease.
+        self._tasks.pause_for(task, pause_ms, reason, self._requeue)
+
+    def _requeue(self, task: TaskRecord) -> None:
+        self.dispatcher.requeue([task])
+        self.dispatch()
+        self._runtime.tick_soon()
 
     def wait_for_lost_arguments(self) -> None:
         """Makes tasks wait for arguments lost with a node. Otherwise each would discover the loss in a worker that

@@ -115,7 +115,7 @@ class UnfinishedTasks:
             sent_max = CONCURRENT_SENT_MAX if calls.out_of_order or calls.lanes else SERIAL_SENT_MAX
             yield from _sent(list(calls.inflight.values()), sent_max, site, reason_of(first))
         elif state not in (SENT, RACING):
-            sent_before = state is PAUSED and calls is not None
+            sent_before = state is PAUSED and calls is not None and first.task_id not in calls.waiting
             yield Group(tasks, SUBMITTED_TO_WORKER if sent_before else PENDING_NODE_ASSIGNMENT, site, reason_of(first))
 
     def answer(self, query: TaskQuery, started_ms: dict[str, int]) -> ProcessTasks:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -288,3 +289,19 @@ def test_a_durable_actor_creates_an_actor() -> None:
     ftray.get(parent.create.remote())
     ftray.kill(parent, no_restart=False)
     assert ftray.get(parent.ask.remote()) == "pong"
+
+
+@pytest.mark.parametrize("kind", ["task", "asyncio", "trio"])
+def test_retries_are_delayed_and_errors_can_be_returned(kind: str) -> None:
+    @ftray.remote(max_task_retries=2)
+    class Failing:
+        async def fail(self, kind: type[BaseException]) -> None:
+            raise kind("mine")
+
+    actor = None if kind == "task" else Failing.options(event_loop=kind).remote()
+    failing = fail.options(max_retries=2) if actor is None else actor.fail
+    started_s = time.monotonic()
+    refs = [failing.options(retry_exceptions=True, retry_delay_s=0.02).remote(KeyError), add.remote(1)]
+    error, value = ftray.get(refs, return_exceptions=True)
+    assert isinstance(error, KeyError) and value == 1
+    assert time.monotonic() - started_s >= 0.06, "a lower bound holds on any machine"
