@@ -426,6 +426,8 @@ class Billing(_Step, frozen=True):
     """The order during which the actor crashes."""
     checkpoint_every: int = 0
     durable_dict: bool = False
+    checkpoint: bool = False
+    """The tasks among the callers are checkpointed."""
 
 
 Dealer = Literal["returns", "yields", "stream", "dynamic", "split", "picks"]

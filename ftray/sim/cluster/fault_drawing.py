@@ -130,15 +130,20 @@ def add_faults_at_billing(
     rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
 ) -> tuple[Fault, ...]:
     """The till of the program's last step may lose its worker or node, and the driver may be lost meanwhile."""
+    step = program.steps[-1].id
     kinds = []
     if "crash" in groups and rng.random() < 0.5:
         kinds.append(rng.choice((Kind.KILL_WORKER, Kind.KILL_NODE)))
-    has_detached = any(isinstance(step, Account) and step.detached for step in program.steps)
+    has_detached = any(isinstance(each, Account) and each.detached for each in program.steps)
     if "driver" in groups and not has_detached and rng.random() < 0.6:
         kinds.append(rng.choice((Kind.KILL_DRIVER, Kind.KILL_DRIVER, Kind.KILL_DRIVER_NODE)))
     for kind in kinds:
         duration_ms = _draw_duration(rng, Kind.KILL_NODE) if kind in (Kind.KILL_NODE, Kind.KILL_DRIVER_NODE) else 0.0
-        faults = (*faults, Fault(kind, "run", program.steps[-1].id, log_uniform(rng, 1, 80), duration_ms=duration_ms))
+        if program.shape.checkpoints and rng.random() < 0.7:  # At the pause, a restarted driver has results to reuse.
+            fault = Fault(kind, "pause", step, log_uniform(rng, 0.1, 10), duration_ms=duration_ms)
+        else:
+            fault = Fault(kind, "run", step, log_uniform(rng, 1, 80), duration_ms=duration_ms)
+        faults = (*faults, fault)
     return faults
 
 

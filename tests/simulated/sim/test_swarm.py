@@ -250,3 +250,12 @@ def test_a_restarted_driver_repeats_a_billing(monkeypatch, kind):
     assert times_ms(passed(restarted), "the driver is restarted")
     monkeypatch.setattr("ftray.worker.submission.actor_submitter.with_key", key_of_this_job)
     assert "has delivered [0, 0" in run_scenario(restarted).message
+
+
+def test_checkpointed_charges_are_skipped_only_for_the_same_till(monkeypatch):
+    program = Program(Shape(nodes=1, scarce="", checkpoints=True), (Billing(1, checkpoint=True),))
+    restarted = replace(scenario([], Fault(FaultKind.KILL_DRIVER, "pause", 1, 100.0), pause_ms=150.0), program=program)
+    report = passed(restarted)
+    assert times_ms(report, "the driver is restarted") < times_ms(report, "reused 3 of 3")
+    monkeypatch.setattr("ftray.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
+    assert "has delivered [0, 0], not [0, 1]" in run_scenario(restarted).message
