@@ -60,6 +60,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     inline_bytes_max: int = 100 * 1024
     """Values up to this size are inlined in messages; larger ones go to the object store."""
+    cached_bytes_max: int = 256 << 20
+    """The serialized size of the values of `put(..., cached=True)` that one process keeps. A larger value is kept
+    alone. 0 turns the cache off."""
     lease_linger_ms: int = 100
     """How long an owner keeps an idle lease that no other owner needs."""
     lease_want_max: int = 256

@@ -14,7 +14,7 @@ from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.serialization.codec import serialize
+from ftray.serialization.codec import as_cached, serialize
 from ftray.wire.user_signals import deferred
 from ftray.worker.core import process
 from ftray.worker.objects.refs import ObjectRef as ObjectRef
@@ -30,10 +30,15 @@ ObjectID = ObjectRef
 """Ray's former name for it."""
 
 
-def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_transport: None = None) -> ObjectRef[R]:
+def put(
+    value: R, *, copies: int | None = None, cached: bool = False, _owner: None = None, _tensor_transport: None = None
+) -> ObjectRef[R]:
     """Stores a value in the cluster and returns its reference. The stored value is immutable.
 
     With `copies`, it returns when the value is on that many nodes, and lost copies are restored.
+
+    With `cached`, each process deserialises the value once, and gives that same Python object to all its tasks and
+    calls of `get`. They must not change it.
 
     Raises SerializationError naming the part that cannot be pickled, ObjectStoreFullError, CopiesUnavailableError, and
     TypeError for a reference.
@@ -47,17 +52,19 @@ def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_tra
             "ftray.put has no _owner or _tensor_transport. An object outlives the process that put it while others "
             "hold it, and `copies` keeps it through the loss of a node"
         )
+    if type(cached) is not bool:
+        raise UsageTypeError(f"cached of ftray.put must be a bool, not {cached!r}")
     core = get_core()
     if copies is None:
-        serialized = serialize(value)
+        serialized = as_cached(serialize(value)) if cached else serialize(value)
         if deferred:
             deliver_after_pickling()
         return ObjectRef(core.objects.put(serialized), core.objects)
     check_integer("copies", copies, "ftray.put", 1)
     if copies == 1:
-        return put(value)
+        return put(value, cached=cached)
     check_nodes(core, copies, "ftray.put")
-    ref = put(value)
+    ref = put(value, cached=cached)
     try:
         keep_put(core, ref._id, copies)
     except BaseException:

@@ -3,7 +3,7 @@
 Role: pickling shell of a process; no sockets, no locks. The first byte distinguishes the two packed forms:
 
     0x80            a plain pickle (this is pickle's own PROTO opcode)
-    0x01            u8 1, u8 0, u16 0, u32 n, u64 pickle_len, n x u64 buffer_len, pickle, then the buffers, each
+    0x01            u8 1, u8 cached, u16 0, u32 n, u64 pickle_len, n x u64 buffer_len, pickle, then the buffers, each
                     starting at a multiple of 64 bytes from the payload's start (little endian; gaps are zero)
 
 In both forms the pickle may end with a trailer of package versions (`package_versions.py`).
@@ -35,7 +35,7 @@ from collections.abc import Callable, Iterable, Sequence
 from io import BytesIO
 from pickle import PickleBuffer, dumps, loads
 from struct import Struct
-from typing import Any, SupportsIndex
+from typing import Any, ClassVar, SupportsIndex
 
 import msgspec
 
@@ -61,6 +61,8 @@ POP = b"0"
 """The pickle opcode that discards the top of the stack."""
 PACKED = 0x01
 PLAIN = 0x80
+CACHED_AT = 1
+"""The position of `Serialized.is_cached` in the form `PACKED`."""
 ALIGNMENT_BYTES = 64
 HUGE_BYTES = 64 * 1024
 """Chunks of at least this size use `write_huge`."""
@@ -92,6 +94,8 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
     refs: Sequence[Any]
     size: int
     """Bytes when packed."""
+    is_cached: ClassVar[bool] = False
+    """Whether readers keep the deserialised value."""
 
     def write_into(
         self, target: memoryview, write_huge: Callable[[int, bytes | memoryview], None] | None = None
@@ -109,7 +113,7 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
             return
         lengths = [buffer.nbytes for buffer in self.buffers]
         position = _HEAD.size + 8 * len(lengths)
-        _HEAD.pack_into(target, 0, PACKED, 0, 0, len(lengths), len(inband))
+        _HEAD.pack_into(target, 0, PACKED, self.is_cached, 0, len(lengths), len(inband))
         Struct(f"<{len(lengths)}Q").pack_into(target, _HEAD.size, *lengths)
         target[position : position + len(inband)] = inband
         position += len(inband)
@@ -133,7 +137,7 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
         if not self.buffers:
             return [inband]
         lengths = [buffer.nbytes for buffer in self.buffers]
-        chunks: list[bytes | memoryview] = [_HEAD.pack(PACKED, 0, 0, len(lengths), len(inband))]
+        chunks: list[bytes | memoryview] = [_HEAD.pack(PACKED, self.is_cached, 0, len(lengths), len(inband))]
         chunks += [Struct(f"<{len(lengths)}Q").pack(*lengths), inband]
         position = _HEAD.size + 8 * len(lengths) + len(inband)
         for buffer, length in zip(self.buffers, lengths):
@@ -151,6 +155,20 @@ def _with_buffers(inband: bytes, pickle_buffers: list[PickleBuffer], refs: Seque
     for buffer in buffers:
         size += -size % ALIGNMENT_BYTES + buffer.nbytes
     return Serialized(inband, buffers, refs, size)
+
+
+class _CachedSerialized(Serialized):
+    is_cached = True
+
+
+def as_cached(value: Serialized) -> Serialized:
+    """Marks a value for the caches of its readers. Earlier releases ignore the mark.
+
+    An extra buffer, which the pickle does not use, selects the form that has a header. Its text makes a small argument
+    travel with the address of its owner, as one with references does.
+    """
+    packed = _with_buffers(value.inband, [*map(PickleBuffer, value.buffers), PickleBuffer(b"ftray")], value.refs)
+    return _CachedSerialized(packed.inband, packed.buffers, packed.refs, packed.size)
 
 
 # --- pickling -------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `ObjectCreated.used_share` | | only drivers attach to a node of another release, and they do not read it |
 | `CopiesKept.timed_out` | false | its drivers do not warn of an object whose second copy is late |
 | `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
+| `AwaitFreed`, `Serialized.is_cached` | its refusal | it caches no values, and nobody caches those that it owns |
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |
 | `PackedTask.options` | None | tasks from or to it have only the options with legacy fields (`lineage_transfer.py`) |

@@ -221,6 +221,7 @@ class Core:
             or not ids.isdisjoint(self.escapes.recorded.keys())
             or not ids.isdisjoint(self.reconstruction.moved)
             or not ids.isdisjoint(self.actors.handles)
+            or not ids.isdisjoint(objects.cache.watched.keys())
         ):
             for object_id, entry in entries.items():
                 self._on_freed(object_id, entry)
@@ -282,6 +283,7 @@ class Core:
         dialled = self.peers.close_dead(worker_id, why)
         self.runtime.table.process_died(worker_id)
         self.progress_keeper.on_process_dead(worker_id)
+        self.objects.cache.on_process_dead(worker_id)
         self.objects.owner_died(worker_id, endpoint or dialled, why)
 
     def _on_node_dead(self, message: NodeRemoved) -> None:
@@ -313,6 +315,7 @@ class Core:
         self.progress_keeper.close()
         self.callbacks.close()
         self.runtime.stop_loop()
+        self.objects.cache.values.clear()  # A leftover reference keeps this core alive.
 
     def fail_all(self, error: Exception) -> None:
         """Fails every pending object with `error`, on node death or shutdown. Under the lock."""

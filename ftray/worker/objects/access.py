@@ -31,12 +31,12 @@ from ftray.lineage.uses import Uses
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
-from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
+from ftray.serialization.codec import CACHED_AT, PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.tasks.kept_results import KeptResults
 from ftray.wire import values as kinds
-from ftray.wire.messages import ObjectsLost, PeerHello, PushActorTask, PushTask, ResolveObjects, Value
+from ftray.wire.messages import ObjectsLost, PeerHello, PushActorTask, PushTask, ResolveObjects, StorePressure, Value
 from ftray.wire.store_messages import UNREACHABLE
 from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.call_sites import note_site
@@ -49,6 +49,7 @@ from ftray.worker.objects.store_client import (
     UnreadableError,
     raise_if_full,
 )
+from ftray.worker.objects.value_cache import ValueCache
 from ftray.worker.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers
@@ -101,6 +102,7 @@ class ObjectAccess(StoreClient):
     ) -> None:
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
+        self.cache = ValueCache(runtime, peers, callbacks)
         self.released = runtime.released
         self.error_reports = ErrorReports(runtime, raylet)
         self._await_failed_s = -1.0
@@ -166,6 +168,14 @@ class ObjectAccess(StoreClient):
             self.irreplaceable.discard(object_id)
         if self.sites:
             self.sites.pop(object_id, None)
+        if object_id in self.cache.watched:
+            self.cache.on_freed(object_id)
+
+    def on_store_pressure(self, message: StorePressure) -> None:
+        """Also drops the cached values that have views, so that their objects can be spilled."""
+        super().on_store_pressure(message)
+        for object_id in [x for x in self.cache.values if x in self.pins]:
+            self.cache.drop(object_id)
 
     def forgot(self, object_id: bytes, entry: Entry) -> None:
         """A borrowed object is not held here any more."""
@@ -627,6 +637,12 @@ class ObjectAccess(StoreClient):
 
     def load(self, object_id: bytes, data: Any) -> Any:
         """Deserialises an inline value. Not under the lock."""
+        if data[0] == PACKED and data[CACHED_AT]:
+            if cached := self.cache.find((object_id,)):
+                return cached[object_id]
+            value = self._load(object_id, data)
+            self.cache.add(object_id, value, len(data))
+            return value
         if data[0] == PACKED and type(data) is bytes:
             value = load_array(data)
             if value is None:
@@ -660,6 +676,10 @@ class ObjectAccess(StoreClient):
     ) -> list[Any]:
         """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
         task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
+        if self.cache.values and (cached := self.cache.find(object_ids)):
+            missing = [x for x in object_ids if x not in cached]
+            loaded = iter(self.load_stored(missing, timeout_s, arguments, patient) if missing else ())
+            return [cached[x] if x in cached else next(loaded) for x in object_ids]
         # Open all views first: each pin counts one, and an error in the first value must not leak the others.
         views = self._with_recovery(lambda left_s: self.views_of(object_ids, left_s, arguments), timeout_s, patient)
         if views is None:
@@ -679,7 +699,9 @@ class ObjectAccess(StoreClient):
             if value is None:
                 with loading_refs(self.ref_loader(object_id)):
                     value = deserialize(view, load=load)
-                if view[0] == PACKED:
+                if view[0] == PACKED and view[CACHED_AT]:
+                    self.cache.add(object_id, value, len(view))
+                elif view[0] == PACKED:
                     note_array(view, value)
             values.append(value)
         return values

@@ -305,3 +305,9 @@ def test_retries_are_delayed_and_errors_can_be_returned(kind: str) -> None:
     error, value = ftray.get(refs, return_exceptions=True)
     assert isinstance(error, KeyError) and value == 1
     assert time.monotonic() - started_s >= 0.06, "a lower bound holds on any machine"
+
+
+def test_tasks_share_a_cached_value_as_in_one_worker() -> None:
+    table = ftray.put({"a": 1}, cached=True)
+    assert ftray.get(ftray.remote(lambda table: id(table)).remote(table)) == id(ftray.get(table))
+    assert ftray.get(table) is ftray.get(table)
