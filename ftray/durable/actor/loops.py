@@ -92,10 +92,13 @@ class AsyncioLoop:
     def __init__(self, calls_fd: int) -> None:
         import asyncio  # slow to import
 
+        from ftray.durable.pickling import task_holds
+
         self._selector = _IdleSelector(calls_fd, lambda: self._loop.stop())
         self._loop = asyncio.SelectorEventLoop(self._selector)
         self._all_tasks = asyncio.all_tasks
         asyncio.set_event_loop(self._loop)
+        task_holds.watch(self._loop)
 
     @property
     def has_tasks(self) -> bool:

@@ -1,7 +1,7 @@
 """Pickles asyncio's locks, semaphores, events, conditions, barriers and queues as they would be without their tasks.
 
 Role: shell, a part of the state's pickler. Tasks end with the process. So a saved primitive has no loop and no waiters,
-and has got back what background tasks had taken. What a finished call has taken stays taken.
+and has got back what background tasks had taken (`task_holds.py`).
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import asyncio
 from collections import deque
 from typing import Any
 
+from ftray.durable.pickling.task_holds import free_permits, holds_of_tasks
 from ftray.serialization.reductions import PROTOCOL
 
 
-def without_tasks(primitive: Any, holds: int = 0) -> Any:
-    """Returns the reduction of a primitive that tasks hold so many times."""
+def without_tasks(primitive: Any) -> Any:
+    """Returns the reduction of a primitive."""
+    holds = holds_of_tasks(primitive)
     reduced = primitive.__reduce_ex__(PROTOCOL)
     match reduced:
         case (make, arguments, dict(attributes), *rest):
@@ -35,12 +37,10 @@ def _released(primitive: Any, holds: int) -> dict[str, Any]:
     if isinstance(primitive, asyncio.Lock) and holds:
         return {"_locked": False}
     if isinstance(primitive, asyncio.Semaphore):
-        # A waiter has its permit from the moment that it is woken.
-        woken = sum(waiter.done() and not waiter.cancelled() for waiter in own["_waiters"] or ())
-        value = own["_value"] + holds + woken
+        value = free_permits(primitive) + holds
         return {"_value": min(value, own.get("_bound_value", value))}
     if isinstance(primitive, asyncio.Queue) and holds:
-        unfinished = max(own["_unfinished_tasks"] - holds, primitive.qsize())
+        unfinished = own["_unfinished_tasks"] - holds
         finished = asyncio.Event()
         if not unfinished:
             finished.set()

@@ -35,7 +35,7 @@ def is_asyncio_primitive(kind: type) -> bool:
     return mixins is not None and issubclass(kind, getattr(mixins, "_LoopBoundMixin", ()))
 
 
-def all_tasks() -> Iterable[Any]:
+def _all_tasks() -> Iterable[Any]:
     """Returns the unfinished tasks on this thread's asyncio loop."""
     asyncio = sys.modules.get("asyncio")
     try:
@@ -46,7 +46,7 @@ def all_tasks() -> Iterable[Any]:
 
 def tasks() -> Iterator[tuple[Any, str]]:
     """Yields each of the user's unfinished tasks on this thread's asyncio loop, and the name of what it runs."""
-    for task in all_tasks():
+    for task in _all_tasks():
         code = getattr(task.get_coro(), "cr_code", None)
         if code is not None and not is_library_file(code.co_filename):
             yield task, code.co_qualname

@@ -14,7 +14,7 @@ import gc
 import operator
 import pickle
 import sys
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable
 from importlib import import_module
 from io import BytesIO
@@ -34,8 +34,9 @@ Reducer = Callable[[Any], Any]
 
 SET_LAYOUTS = b"set layouts"
 """The prefix of a second pickle (`set_layouts.py`), which an earlier release ignores."""
+NEW_SET = pickle.EMPTY_SET + pickle.MEMOIZE
+"""Every pickle with a set has these bytes."""
 _STORE = pickle.MEMOIZE + pickle.POP
-_NEW_SET = pickle.EMPTY_SET + pickle.MEMOIZE
 _NO_TABLE = pickle.NONE + _STORE
 _TABLE_START = pickle.GLOBAL + b"pickle\nloads\n" + pickle.BINBYTES8
 _TABLE_END = pickle.TUPLE1 + pickle.REDUCE + _STORE
@@ -112,7 +113,6 @@ class StatePickler(ValuePickler):
         self._reducers: dict[type, Reducer | None] = {Call: None}
         """The reducer of each type. None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
-        self._task_holds: Counter[int] | None = None
         self._extras = True
         self._has_extras = False
         self.reduce_class: Callable[[bytes], Any] = lambda pickled: (pickle.loads, (pickled,))
@@ -174,7 +174,7 @@ class StatePickler(ValuePickler):
         """Returns the parts of a second pickle, which continues the memo of the state's. It has no parts if the state
         has no sets, or no room for their layouts."""
         sink = self._sink
-        if not any(type(part) is bytes and _NEW_SET in part for part in state):
+        if not any(type(part) is bytes and NEW_SET in part for part in state):
             return []
         layouts = layouts_in(self)
         sink.parts = []
@@ -193,7 +193,6 @@ class StatePickler(ValuePickler):
         self.memo = self._first_memo  # `clear_memo` keeps the table at the largest size it ever had
         self.globals_ref.clear()
         self._cells.clear()
-        self._task_holds = None
         self._table.clear()
 
     def _keeps_extra(self, value: Any, what: str) -> bool:
@@ -222,7 +221,9 @@ class StatePickler(ValuePickler):
         self._data_classes = data_classes()
         if kind not in self.dispatch_table and not issubclass(kind, type):
             if is_asyncio_primitive(kind):
-                return self._reduce_asyncio_primitive
+                from ftray.durable.pickling.asyncio_primitives import without_tasks  # asyncio is slow to import
+
+                return without_tasks
             if reducer := self._library_reducer(kind):
                 return reducer
             self._sentinels.learn(kind)
@@ -280,13 +281,6 @@ class StatePickler(ValuePickler):
     def _reduce_empty(self, obj: Any) -> Any:
         reduced = self._sentinels.reduce(obj)
         return self._reduce_as_value(obj) if reduced is NotImplemented and callable(obj) else reduced
-
-    def _reduce_asyncio_primitive(self, primitive: Any) -> Any:
-        from ftray.durable.pickling import asyncio_primitives, task_holds  # asyncio is slow to import
-
-        if self._task_holds is None:
-            self._task_holds = task_holds.holds_of_tasks()
-        return asyncio_primitives.without_tasks(primitive, self._task_holds[id(primitive)])
 
     def _reduce_memoryview(self, view: memoryview) -> Any:
         reduced = self._table.reduce_memoryview(view)

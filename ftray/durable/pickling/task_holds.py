@@ -1,148 +1,200 @@
-"""Finds the locks, permits and queue items that suspended asyncio tasks have taken and would give back.
+"""Records the locks, permits and queue items that asyncio tasks have taken, since a restart ends those tasks.
 
-Role: shell. asyncio records no owner, so the evidence is in each coroutine: the exits of its open `async with` blocks,
-and a call of `release` or `task_done` that lies ahead of it.
+Role: shell, in the process of a durable actor that uses asyncio. asyncio records no owner, so `watch` wraps the methods
+that take and give back. The wrappers only count.
 
-Rejected: taking every lock for a task's (one method may acquire it, and a later call release it); wrapping asyncio's
-`acquire` (it would slow every library in the process, and miss a permit that a method hands to a task).
+Rules
+- A hold belongs to a *family*: a call and the tasks that it starts, directly or not. One of them may acquire and
+  another release, as with `wait_for`. Tasks that a call has started before it took anything are a family of their own.
+- A hold is given back while a task of its family is unfinished. Otherwise it is left for a later call to release.
+- A semaphore gets back no more than its initial permits, and those of open `async with` blocks. Others are signals.
+- A primitive with holds has a weak reference, so a `DurableDict` saves its entry with each commit (`sharing.py`).
+
+Rejected: taking every lock for a task's (one method may acquire it, and a later call release it); looking for a release
+in the code of suspended coroutines (it may be in any function or callback).
 """
 
 from __future__ import annotations
 
 import asyncio
-import dis
-import gc
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import AsyncExitStack
-from functools import lru_cache
-from inspect import getattr_static
-from itertools import pairwise
-from types import AsyncGeneratorType, CodeType, CoroutineType, FunctionType, MethodType
-from typing import Any, NamedTuple
+import sys
+from collections.abc import Callable
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from ftray.durable.pickling.background import all_tasks
-
-_TAKING = ("acquire", "get", "get_nowait")
-_GIVING = ("release", "task_done")
-
-Path = tuple[Any, ...]
-"""A local variable or a `_Constant`, then what is read from it: names of attributes, and paths of subscripts."""
+_INITIAL_PERMITS = "_ftray_initial_permits"
+"""An attribute of semaphores, which is saved with them."""
 
 
-class _Constant(NamedTuple):
-    value: str | int
+class _Family:
+    __slots__ = ("__weakref__", "founder", "hold_count", "tasks")
+
+    def __init__(self, founder: asyncio.Task[Any]) -> None:
+        self.founder = ref(founder)
+        self.tasks = WeakSet([founder])
+        self.hold_count = 0
+
+    @property
+    def is_running(self) -> bool:
+        return not all(task.done() for task in self.tasks)
 
 
-class _Use(NamedTuple):
-    offset: int
-    line: int | None
-    gives: bool
+class _Holds:
+    """The holds of one primitive. They are listed by its identity, because a subclass need not be hashable."""
+
+    __slots__ = ("_primitive", "by_family", "open_blocks")
+
+    def __init__(self, primitive: Any) -> None:
+        key = id(primitive)
+        forget = _holds.pop
+        self._primitive = ref(primitive, lambda _: forget(key, None))
+        self.by_family: WeakKeyDictionary[_Family, int] = WeakKeyDictionary()
+        self.open_blocks = 0
 
 
-def holds_of_tasks() -> Counter[int]:
-    """Counts, by the identity of each primitive, how often the tasks of this thread's loop hold it."""
-    holds: Counter[int] = Counter()
-    for task in all_tasks():
-        own: Counter[int] = Counter()
-        _count(task.get_coro(), own)
-        holds.update(+own)
-    return holds
+_families: WeakKeyDictionary[asyncio.Task[Any], _Family] = WeakKeyDictionary()
+_holds: dict[int, _Holds] = {}
 
 
-def _count(coroutine: Any, holds: Counter[int]) -> None:
-    """Counts the holds of a coroutine or async generator, and of those that it awaits."""
-    if isinstance(coroutine, CoroutineType):
-        frame, awaited = coroutine.cr_frame, coroutine.cr_await
-    elif isinstance(coroutine, AsyncGeneratorType):
-        frame, awaited = coroutine.ag_frame, coroutine.ag_await
-    else:
+def watch(loop: asyncio.AbstractEventLoop) -> None:
+    """Begins to record the holds of a loop's tasks."""
+    _wrap_primitives()
+    loop.set_task_factory(_create_task)
+
+
+def holds_of_tasks(primitive: Any) -> int:
+    """Returns how often unfinished tasks hold a lock, a semaphore or items of a queue."""
+    holds = _holds.get(id(primitive))
+    if holds is None:
+        return 0
+    count = sum(count for family, count in holds.by_family.items() if family.is_running)
+    count = max(min(count, _taken_from(primitive)), holds.open_blocks)
+    if not count:
+        del _holds[id(primitive)]
+    return count
+
+
+def free_permits(semaphore: asyncio.Semaphore) -> int:
+    """Returns the permits that no task has got. asyncio deducts one as soon as it wakes a waiter."""
+    own = vars(semaphore)
+    woken = sum(waiter.done() and not waiter.cancelled() for waiter in own["_waiters"] or ())
+    value: int = own["_value"]
+    return value + woken
+
+
+def _taken_from(primitive: Any) -> int:
+    """Returns an upper bound on the holds. A family's count is too high if another has released for it."""
+    own = vars(primitive)
+    if isinstance(primitive, asyncio.Semaphore):
+        initial: int = own.get(_INITIAL_PERMITS, sys.maxsize)
+        return initial - free_permits(primitive)
+    if isinstance(primitive, asyncio.Queue):
+        return int(own["_unfinished_tasks"]) - primitive.qsize()
+    return int(primitive.locked())
+
+
+# --- counting ---------------------------------------------------------------------------------------------------------
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # A plain method runs outside the loop.
+        return None
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+    task = asyncio.Task(coroutine, loop=loop, **options)
+    if (parent := asyncio.current_task(loop)) is not None:
+        family = _families.get(parent) or _found_family(parent)
+        _families.setdefault(task, family)  # An eager task has run already.
+        family.tasks.add(task)
+    return task
+
+
+def _found_family(task: asyncio.Task[Any]) -> _Family:
+    family = _families[task] = _Family(task)
+    return family
+
+
+def _holds_of(primitive: Any) -> _Holds:
+    return _holds.get(id(primitive)) or _holds.setdefault(id(primitive), _Holds(primitive))
+
+
+def _on_taken(primitive: Any) -> None:
+    task = _current_task()
+    if task is None:
         return
-    if frame is None:
+    family = _families.get(task)
+    if family is None or (family.founder() is task and not family.hold_count and len(family.tasks) > 1):
+        family = _found_family(task)
+    family.hold_count += 1
+    by_family = _holds_of(primitive).by_family
+    by_family[family] = by_family.get(family, 0) + 1
+
+
+def _on_given(primitive: Any) -> None:
+    holds = _holds.get(id(primitive))
+    if holds is None:
         return
-    if frame.f_code in (asyncio.Lock.__aenter__.__code__, asyncio.Condition.wait.__code__):
-        holds[_identity(frame.f_locals["self"])] -= 1  # Its block is open, but it waits for the lock.
-        return
-    for manager in _open_managers(coroutine):
-        _count_manager(manager, holds)
-    for path in _owed(frame.f_code, frame.f_lasti, frame.f_lineno):
-        holds[_identity(_follow(path, frame.f_locals))] += 1
-    _count(awaited, holds)
+    task = _current_task()
+    family = None if task is None else _families.get(task)
+    if family is not None and holds.by_family.get(family):
+        family.hold_count -= 1
+        holds.by_family[family] -= 1
+    elif isinstance(primitive, asyncio.Lock):
+        holds.by_family.clear()
 
 
-def _count_manager(manager: Any, holds: Counter[int]) -> None:
-    holds[_identity(manager)] += 1
-    _count(getattr_static(manager, "gen", None), holds)  # from `asynccontextmanager`
-    if isinstance(manager, AsyncExitStack):
-        for _, callback in vars(manager)["_exit_callbacks"]:
-            if type(callback) is MethodType:
-                _count_manager(callback.__self__, holds)
+# --- wrapping ---------------------------------------------------------------------------------------------------------
 
 
-def _follow(path: Path, variables: Mapping[str, Any]) -> Any:
-    """The value at the end of a path, or None. Properties are not called, and missing entries are not created."""
-    start, *steps = path
-    value: Any = start.value if isinstance(start, _Constant) else variables.get(start)
-    for step in steps:
-        if isinstance(step, str):
-            value = getattr_static(value, step, None)
-            continue
-        key = _follow(step, variables)
-        try:
-            value = value[key] if type(value) in (list, tuple) else dict.get(value, key)
-        except (IndexError, TypeError):
-            return None
-    return value
+def _on_semaphore_created(semaphore: asyncio.Semaphore) -> None:
+    vars(semaphore)[_INITIAL_PERMITS] = free_permits(semaphore)
 
 
-def _identity(primitive: Any) -> int:
-    return id(vars(primitive)["_lock"] if isinstance(primitive, asyncio.Condition) else primitive)
+def _on_block_entered(semaphore: asyncio.Semaphore) -> None:
+    _holds_of(semaphore).open_blocks += 1
 
 
-def _open_managers(coroutine: Any) -> Iterator[Any]:
-    """Yields the managers whose `__aexit__` is on the stack: as a method, or since Python 3.14 before its instance."""
-    for value, following in pairwise([*gc.get_referents(coroutine), None]):
-        if type(value) is MethodType and getattr(value, "__name__", "") == "__aexit__":
-            yield value.__self__
-        elif type(value) is FunctionType and getattr(type(following), "__aexit__", None) is value:
-            yield following
+def _on_block_left(semaphore: asyncio.Semaphore) -> None:
+    holds = _holds_of(semaphore)
+    holds.open_blocks = max(holds.open_blocks - 1, 0)
 
 
-@lru_cache(maxsize=1024)
-def _owed(code: CodeType, offset: int, line: int) -> list[Path]:
-    """Returns what code that is suspended here gives back next, having taken it or in a `finally` block."""
-    owed = []
-    for path, uses in _uses_in(code).items():
-        before = [use for use in uses if use.offset < offset]
-        ahead = uses[len(before) :]
-        if not ahead or not ahead[0].gives:
-            continue
-        if before:
-            is_owed = not before[-1].gives and before[-1].line != line
-        else:  # A `finally` block is compiled twice.
-            is_owed = any(use.line == ahead[0].line for use in ahead[1:])
-        if is_owed:
-            owed.append(path)
-    return owed
+@cache
+def _wrap_primitives() -> None:
+    """Wraps asyncio's methods once. A condition calls those of its lock, and `Queue.get` calls `get_nowait`."""
+    for cls in (asyncio.Lock, asyncio.Semaphore):
+        _follow_coroutine(cls, "acquire", _on_taken)
+        _follow(cls, "release", _on_given)
+    _follow(asyncio.Queue, "get_nowait", _on_taken)
+    _follow(asyncio.Queue, "task_done", _on_given)
+    _follow(asyncio.Semaphore, "__init__", _on_semaphore_created)
+    _follow_coroutine(asyncio.Semaphore, "__aenter__", _on_block_entered)
+    _follow_coroutine(asyncio.Semaphore, "__aexit__", _on_block_left)
 
 
-def _uses_in(code: CodeType) -> dict[Path, list[_Use]]:
-    uses: dict[Path, list[_Use]] = {}
-    path: Path = ()
-    below: Path = ()  # the value under that of `path` on the stack
-    for step in dis.get_instructions(code):
-        if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
-            for name in step.argval if type(step.argval) is tuple else (step.argval,):
-                below, path = path, (name,)
-        elif step.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and type(step.argval) in (str, int):
-            below, path = path, (_Constant(step.argval),)
-        elif below and path and (step.opname == "BINARY_SUBSCR" or step.argrepr == "[]"):
-            below, path = (), (*below, path)
-        elif path and step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            if step.argval in (*_TAKING, *_GIVING):
-                line = step.positions.lineno if step.positions else None
-                uses.setdefault(path, []).append(_Use(step.offset, line, step.argval in _GIVING))
-            path += (step.argval,)
-        elif step.opname != "EXTENDED_ARG":
-            path = ()
-    return uses
+def _follow(cls: type, name: str, on_returned: Callable[[Any], None]) -> None:
+    method = getattr(cls, name)
+
+    @wraps(method)
+    def followed(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result = method(self, *args, **kwargs)
+        on_returned(self)
+        return result
+
+    setattr(cls, name, followed)
+
+
+def _follow_coroutine(cls: type, name: str, on_returned: Callable[[Any], None]) -> None:
+    method = getattr(cls, name)
+
+    @wraps(method)
+    async def followed(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result = await method(self, *args, **kwargs)
+        on_returned(self)
+        return result
+
+    setattr(cls, name, followed)

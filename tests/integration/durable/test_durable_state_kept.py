@@ -70,13 +70,18 @@ def test_a_lock_that_a_background_task_holds_is_free_after_a_crash():
             self.lock = asyncio.Lock()
 
         async def fetch(self, seconds):
-            async with self.lock:
-                await asyncio.sleep(seconds)
+            await asyncio.wait_for(self.lock.acquire(), 60)
+            await asyncio.sleep(seconds)
+            self.finish()
+
+        def finish(self):
+            self.lock.release()
 
         async def crawl(self):
             fetched = await asyncio.gather(self.fetch(0), self.fetch(0))
             background = asyncio.create_task(self.fetch(3600))
-            await asyncio.sleep(0)
+            while not self.lock.locked():
+                await asyncio.sleep(0)
             return len(fetched), self.lock.locked(), background.done()
 
     crawler = Crawler.remote()

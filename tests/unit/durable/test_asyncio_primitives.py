@@ -7,9 +7,17 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from ftray.durable.actor.replay import digest_of
+from ftray.durable.pickling import task_holds
 from ftray.durable.pickling.actor_state import StateCodec
 
 pytestmark = pytest.mark.python_build
+
+
+@pytest.fixture(autouse=True)
+def runner():
+    with asyncio.Runner() as runner:
+        task_holds.watch(runner.get_loop())
+        yield runner
 
 
 class State:
@@ -20,16 +28,21 @@ class State:
         async with self.primitive:
             await asyncio.Future()
 
-    async def by_calls(self):
+    async def take(self):
         await self.primitive.acquire()
-        await asyncio.Future()
+
+    def give(self):
         self.primitive.release()
 
-    async def by_subscripts(self, key="orders"):
-        locks = {key: [self.primitive]}
-        await locks[key][0].acquire()
+    async def by_helpers(self):
+        await self.take()
         await asyncio.Future()
-        locks[key][0].release()
+        self.give()
+
+    async def by_finished_task(self):
+        await asyncio.gather(self.take())
+        await asyncio.Future()
+        self.give()
 
     async def in_stack(self):
         async with AsyncExitStack() as stack:
@@ -81,9 +94,10 @@ def reloaded(primitive, method, tasks=3, then=lambda: None):
     """Saves and loads the primitive while several tasks run the method."""
 
     async def save():
+        task_holds.watch(asyncio.get_running_loop())
         running = [asyncio.create_task(method(state)) for _ in range(tasks)]
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
+        for _ in range(5):
+            await asyncio.sleep(0)
         then()
         assert not any(task.done() for task in running)
         return codec.dump(state)[0]
@@ -101,7 +115,8 @@ async def permits_of(primitive):
 
 
 @pytest.mark.parametrize(
-    "method", [State.in_block, State.by_calls, State.by_subscripts, State.in_stack, State.in_manager, State.handed_over]
+    "method",
+    [State.in_block, State.by_helpers, State.by_finished_task, State.in_stack, State.in_manager, State.handed_over],
 )
 @pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Condition, lambda: asyncio.Semaphore(2), Named])
 @pytest.mark.parametrize("held_by_call", [0, 1])
@@ -112,6 +127,54 @@ def test_only_the_permits_of_tasks_come_back(make, method, held_by_call):
     loaded = reloaded(primitive, method)
     assert type(loaded) is type(primitive) and getattr(loaded, "name", "") == getattr(primitive, "name", "")
     assert asyncio.run(permits_of(loaded)) == asyncio.run(permits_of(make())) - held_by_call
+
+
+def saved(state):
+    codec = StateCodec(State, 1 << 20, warns=False)
+    return codec.load(codec.dump(state)[0]).primitive
+
+
+@pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Condition, asyncio.Semaphore])
+def test_a_call_hands_its_hold_only_to_the_tasks_that_it_starts_afterwards(runner, make):
+    async def start_then_take():
+        tasks.append(asyncio.create_task(asyncio.Event().wait()))
+        await state.take()
+
+    async def take_then_start():
+        await asyncio.wait_for(state.take(), 10)
+        tasks.append(asyncio.create_task(state.signal_later()))
+
+    tasks = []
+    state = State(make())
+    runner.run(start_then_take())
+    assert saved(state).locked()
+    state.give()
+    runner.run(take_then_start())
+    assert not saved(state).locked()
+    state.give()
+    assert asyncio.run(permits_of(saved(state))) == 1
+    runner.run(state.take())
+    assert saved(state).locked()
+
+
+def test_a_task_that_waits_for_a_condition_does_not_hold_it(runner):
+    async def wait():
+        async with state.primitive:
+            await state.wait()
+
+    state = State(asyncio.Condition())
+    task = runner.get_loop().create_task(wait())
+    runner.run(state.take())
+    assert saved(state).locked() and not task.done()
+    state.give()
+
+
+@pytest.mark.parametrize(("method", "permits"), [(State.by_helpers, 2), (State.in_block, 5)])
+def test_signals_are_used_up_unless_a_block_has_taken_them(method, permits):
+    semaphore = asyncio.Semaphore(0)
+    for _ in range(5):
+        semaphore.release()
+    assert asyncio.run(permits_of(reloaded(saved(State(semaphore)), method))) == permits
 
 
 def test_the_permit_of_a_woken_waiter_comes_back():
