@@ -35,8 +35,8 @@ from ftray import system
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.sources import learn, source_of
 
-_received_classes: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
-"""Classes that were not defined in this process, and whether their attributes have been set."""
+_received_classes: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
+"""Classes that were not defined in this process, and how often their attributes have been set."""
 _making = system.RLock()
 """Held while a class is created."""
 
@@ -166,7 +166,7 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
         finally:
             for base, hook in hooks:
                 setattr(base, "__init_subclass__", hook)  # noqa: B010
-    _received_classes.setdefault(made, False)
+    _received_classes.setdefault(made, 0)
     return made
 
 
@@ -183,11 +183,11 @@ def set_class_state(made: type, state: Any) -> None:
 
     With shared globals, an existing class's variables keep their values in this process.
     """
-    complete = _received_classes.get(made)
-    if complete is None:
+    arrivals = _received_classes.get(made)
+    if arrivals is None:
         return
     attributes, slots = state
-    if complete and _state.modules is not None:
+    if arrivals and _state.modules is not None:
         there = vars(made)
         attributes = {
             name: value
@@ -198,7 +198,12 @@ def set_class_state(made: type, state: Any) -> None:
     for name, own in slots.items():
         member: Any = made[name]  # type: ignore[index]
         member.__dict__.update(own)
-    _received_classes[made] = True
+    _received_classes[made] = arrivals + 1
+
+
+def arrivals_of(cls: type) -> int:
+    """Returns how often a class has arrived by value. Each arrival replaces its attributes with new copies."""
+    return _received_classes.get(cls, 0)
 
 
 # --- functions --------------------------------------------------------------------------------------------------------

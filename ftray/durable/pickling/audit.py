@@ -39,6 +39,7 @@ from ftray.durable.pickling.paths import SCALARS, paths_of
 from ftray.durable.pickling.sentinels import is_sentinel
 from ftray.durable.pickling.variables import Reach, UserCode, Variable, functions_in
 from ftray.durable.pickling.writes import Writes
+from ftray.serialization.by_value import arrivals_of
 
 log = logging.getLogger("ftray.durable")
 
@@ -89,6 +90,7 @@ class Audit:
         self._losses: dict[str, int] = {}
         """For each text of a loss, how many such losses have been looked at."""
         self._fingerprints = {key: self._fingerprint(each.value) for key, each in self._variables.items()}
+        self._arrivals = {key: arrivals_of(each.owner) for key, each in self._variables.items()}
         self._former_threads = {thread for thread, _ in background.threads(self._user)}
         self._watch()
 
@@ -184,7 +186,12 @@ class Audit:
 
     def _check_variables(self) -> None:
         for key, variable in list(self._variables.items()):
-            if self._fingerprint(variable.value) != self._fingerprints[key]:
+            fingerprint = self._fingerprint(variable.value)
+            arrivals = arrivals_of(variable.owner)
+            if arrivals != self._arrivals[key]:  # An argument or a result has brought the class again.
+                self._arrivals[key] = arrivals
+                self._fingerprints[key] = fingerprint
+            elif fingerprint != self._fingerprints[key]:
                 self._lose(variable, f"{variable} has changed")
 
     def _lose(self, variable: Variable, change: str) -> None:

@@ -36,6 +36,8 @@ class Variable(NamedTuple):
     name: str
     container: Any
     """The mapping or cell that has the value."""
+    owner: type = object
+    """The class of a class attribute."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -61,7 +63,7 @@ def global_of(space: dict[str, Any], name: str) -> Variable:
 def attribute_of(cls: type, name: str) -> Variable:
     """Returns the attribute as a variable of the class that defines it, or else of `cls`."""
     owner = next((each for each in cls.__mro__ if name in vars(each)), cls)
-    return Variable("class attribute", owner.__name__, name, vars(owner))
+    return Variable("class attribute", owner.__name__, name, vars(owner), owner)
 
 
 def closure_of(function: FunctionType) -> dict[str, Variable]:

@@ -17,8 +17,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from cloudpickle import cloudpickle
 
 from ftray.durable.pickling.actor_state import StateCodec
+from ftray.serialization.codec import deserialize, serialize
 
 NAMES = {
     each.__name__: each for each in (asyncio, collections, dataclasses, enum, functools, itertools, logging, mmap, re)
@@ -222,3 +224,22 @@ def test_what_first_appears_after_many_calls_is_reported(caplog):
         for thread in set(threading.enumerate()) - before:
             getattr(thread, "cancel", int)()
             thread.join()
+
+
+def test_a_class_that_arrives_again_in_an_argument_has_not_changed(caplog, monkeypatch):
+    class Sent:
+        kinds = frozenset("ab")
+
+        def method(self):
+            return self.kinds
+
+    argument = serialize(Sent).to_bytes()
+    monkeypatch.setattr(cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", {})  # as in another process
+    cls = deserialize(argument)
+    codec = StateCodec(cls, 1 << 20)
+    assert deserialize(argument) is cls is not Sent
+    codec.dump(cls())
+    assert not caplog.messages
+    cls.kinds = frozenset("c")
+    codec.dump(cls())
+    assert "Sent.kinds has changed" in caplog.text
