@@ -276,11 +276,16 @@ def _reduced_parts(value: Any) -> Iterator[Part]:
 def _state_parts(state: Any) -> Iterator[Part]:
     """The parts of an object's pickled state: a dict of attributes, a pair of them (with slots), or any other value."""
     if isinstance(state, dict):
-        yield from ((f".{name}", item) for name, item in state.items())
+        yield from (_attribute(name, item) for name, item in state.items())
     elif isinstance(state, tuple) and len(state) == 2 and all(isinstance(half, dict | None) for half in state):
-        yield from ((f".{name}", item) for half in state if half for name, item in half.items())
+        yield from (_attribute(name, item) for half in state if half for name, item in half.items())
     elif state is not None:
         yield ": state", state
+
+
+def _attribute(name: str, value: Any) -> Part:
+    """Leaves the attribute out of the path if its value is the internal storage of one of ftray's containers."""
+    return "" if "__ftray_internal__" in vars(type(value)) else f".{name}", value
 
 
 def _short(value: Any) -> str:

@@ -33,6 +33,8 @@ class Entry(Struct, eq=False):
 
 class Entries:
     __slots__ = ("_positions", "by_key", "saved", "touched")
+    __ftray_internal__ = True
+    """The paths in errors and warnings go from the `DurableDict` straight to a key."""
 
     def __init__(self) -> None:
         self.by_key: dict[Any, Entry] = {}

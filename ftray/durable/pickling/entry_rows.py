@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from ftray.durable.pickling.entries import Entries, Entry, Item
 from ftray.durable.pickling.sharing import SharingCheck, Unshared
-from ftray.durable.pickling.state_pickler import StatePickler
+from ftray.durable.pickling.state_pickler import NEW_SET, StatePickler
 from ftray.exceptions import SerializationError
 from ftray.serialization.pickler import context
 from ftray.serialization.reductions import PROTOCOL, Call
@@ -217,7 +217,7 @@ class RowWriter:
         """The row and its references. None if that fails or would lose something, of which the audit must warn."""
         if found.is_plain:
             row = pickle.dumps((entry.key, entry.value), PROTOCOL)
-            if not (self._replays and pickle.EMPTY_SET in row):
+            if not (self._replays and NEW_SET in row):
                 return row + _PLAIN, []
         pickler = self._pickler
         outer = context.refs
@@ -252,6 +252,7 @@ class RowLoader:
         self._met: list[Entries] = []
         """The dicts in the row that is being loaded."""
         self._classes: dict[int, type] = {}
+        self._sharing = SharingCheck(is_named=lambda value: False)
         for row_id, row in stored.items():
             number, position = _ROW_ID.unpack(row_id)
             self._saved(number).rows[position] = row
@@ -285,8 +286,12 @@ class RowLoader:
         entry = Entry(position, *self._unpickle(row))
         if self._met:
             self.rows.nest(entries.saved, position, [inner.saved for inner in self._met])
+        has_touched = any(inner.touched for inner in self._met)
+        self._met = []  # Its references would count as aliases.
         # The next commit must count a row's references, and they may have new ids.
-        if b"load_ref" in row or any(inner.touched for inner in self._met):
+        if b"load_ref" in row or has_touched:
+            entries.touched[position] = entry
+        elif self._sharing.unshared(entry) is None:  # A `__setstate__` has registered its object, or started a task.
             entries.touched[position] = entry
         return entry
 

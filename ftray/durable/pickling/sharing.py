@@ -86,7 +86,14 @@ def _parts_of_array(array: Any) -> list[Any]:
 
 
 def _parts_of_function(function: FunctionType) -> list[Any]:
-    return [function.__closure__, function.__defaults__, *(function.__kwdefaults__ or {}).values()]
+    named = [*(function.__kwdefaults__ or {}).values(), *vars(function).values()]
+    return [function.__closure__, function.__defaults__, *named]
+
+
+def _hides_references(cls: type) -> bool:
+    """Whether a class has fields that the garbage collector does not see. A subclass does not reveal them."""
+    is_transparent = str(cls.__module__).partition(".")[0] in _TRANSPARENT_PACKAGES
+    return not (cls.__flags__ & _HAS_GC or is_transparent) and cls.__basicsize__ > object.__basicsize__
 
 
 def _kind_of(cls: type) -> _Kind | None:
@@ -100,7 +107,7 @@ def _kind_of(cls: type) -> _Kind | None:
         return _Kind(False, _parts_of_function)
     if ("numpy", "ndarray") in names or ("numpy", "void") in names:
         return _Kind(True, _parts_of_array)
-    if ("torch", "Tensor") in names or not (cls.__flags__ & _HAS_GC or names[0][0] in _TRANSPARENT_PACKAGES):
+    if ("torch", "Tensor") in names or any(map(_hides_references, cls.__mro__)):
         return _Kind(True, _opaque)
     parameters = vars(cls).get("__dataclass_params__")
     is_record = parameters is not None and parameters.frozen and parameters.eq
@@ -179,6 +186,8 @@ class SharingCheck:
         return _PLAIN if graph.is_plain else Unshared(False, tuple(x for x in graph.objects if type(x) is Entries))
 
     def _is_mutable(self, value: Any) -> bool:
+        if type(value) is FunctionType:  # Each pickle with a lambda or a local function would load a copy of its own.
+            return "<" in value.__qualname__
         kind = self._kinds[type(value)]
         return kind is not None and kind.is_mutable and not self._is_named(value)
 

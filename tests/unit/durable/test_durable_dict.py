@@ -6,11 +6,14 @@ import collections
 import dataclasses
 import datetime
 import enum
+import functools
+import operator
 import pickle
 import threading
 import uuid
 import weakref
 from types import SimpleNamespace
+from typing import ClassVar
 
 import msgspec
 import numpy as np
@@ -70,6 +73,7 @@ def test_a_commit_has_only_the_touched_entries(kind):
         assert actor.commit() < SMALL_BYTES
         assert not actor.codec.shared_entries
         actor.restart()
+        assert kind == "constants" or not actor.state.values._entries.touched
         assert repr(actor.state.values[Frozen(3)]) == repr(VALUES[kind]())
         actor.commit()
 
@@ -122,6 +126,38 @@ def test_a_mutable_key_keeps_its_changes_and_a_value_its_link_to_the_actor():
     assert next(iter(state.values)).part == 7 and state.values["child"].part is state
 
 
+class Registered:
+    """Like an object that starts its background task again, it is held from outside once it is loaded."""
+
+    loaded: ClassVar = []
+
+    def __init__(self):
+        self.count = 0
+
+    def __setstate__(self, state):
+        vars(self).update(state)
+        self.loaded.append(self)
+
+
+@pytest.mark.parametrize("path", [["key"], ["inner", "key"]])
+def test_a_write_through_an_alias_that_loading_has_made_is_saved(path):
+    actor = committed(values=functools.reduce(lambda value, key: DurableDict({key: value}), path[::-1], Registered()))
+    actor.restart()
+    Registered.loaded.pop().count = 7
+    actor.commit()
+    assert functools.reduce(operator.getitem, path, actor.saved_state().values).count == 7
+
+
+def test_a_local_function_keeps_its_identity_and_its_attributes():
+    actor = committed(callback=lambda: 0, seen=[], values=DurableDict(other=lambda: 1))
+    actor.state.values[actor.state.callback] = 1
+    actor.state.values["other"].seen = actor.state.seen
+    actor.commit()
+    state = actor.saved_state()
+    assert state.callback in state.values
+    assert state.values["other"].seen is state.seen
+
+
 def test_a_class_that_goes_by_value_is_saved_once_and_exported():
     @dataclasses.dataclass
     class Order:
@@ -146,7 +182,7 @@ def test_a_set_in_an_entry_keeps_its_order_for_a_replay():
 
 
 def test_errors_name_the_entry_or_the_limit():
-    with pytest.raises(SerializationError, match=r"self\.values.*\['key'\]\.lock"):
+    with pytest.raises(SerializationError, match=r"self\.values\['key'\]\.lock"):
         committed(values=DurableDict(key=SimpleNamespace(lock=threading.Lock())))
     with pytest.raises(SerializationError, match="over the limit"):
         committed(values=DurableDict((key, bytes(BYTES_MAX // 2)) for key in range(5)))
