@@ -15,7 +15,7 @@ from typing import Any
 
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.origins import Origins
-from ftray.durable.actor.used_results import UsedResults
+from ftray.durable.actor.tracked_results import TrackedResults
 from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.records import DurableLog
 from ftray.ids import return_ids, task_id_of
@@ -40,7 +40,7 @@ class EarlierResults:
         commits: Committer,
         kept: KeptReferences,
         origins: Origins,
-        used: UsedResults,
+        tracked: TrackedResults,
     ) -> None:
         self._runtime = runtime
         self._objects = objects
@@ -48,7 +48,7 @@ class EarlierResults:
         self._commits = commits
         self._kept = kept
         self._origins = origins
-        self._used = used
+        self._tracked = tracked
         self.refs: dict[bytes, Refs] = {}
         """The kept objects of each record of an earlier run."""
         self._by_name: dict[bytes, bytes] = {}
@@ -76,7 +76,7 @@ class EarlierResults:
             record = self._records.items.get(former_id)
             if record is None or len(record.values or record.refs) != task.num_returns:
                 return []
-            if not record.is_passed and any(x in self._used.tasks for x in self._used.producers_for(task)):
+            if not record.is_passed and any(x in self._tracked.tasks for x in self._tracked.producers_for(task)):
                 return []  # An argument was computed again, and the result must fit its new value.
         results = self._results(former_id, task.task_id)
         if results:

@@ -22,6 +22,7 @@ from ftray.durable.actor.matching import CallMatcher
 from ftray.durable.actor.origins import Origins
 from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.tracked_results import TrackedResults
 from ftray.durable.actor.used_results import UsedResults
 from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.call_states import SKIPPED
@@ -114,8 +115,11 @@ class Outbox:
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(self._log, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
         self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
-        self._used = UsedResults(runtime, objects, self._log, commits, kept, self._origins, self.logic.unfinished)
-        self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._used)
+        self._tracked = TrackedResults(runtime)
+        self._used = UsedResults(
+            runtime, objects, self._log, commits, kept, self._origins, self._tracked, self.logic.unfinished
+        )
+        self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._tracked)
         self.earlier_results.load()
         self.confirmed = False
         self.due = False
@@ -143,8 +147,8 @@ class Outbox:
             return
         task.key = task.task_id
         task.awaits_commit = True
-        if self._used.readable:  # The call may leave early, under the lock, and their records need names.
-            self._origins.hash_queued()
+        if self._tracked.readable or (self._tracked.tasks and len(task.pinned_ids) > 1):
+            self._origins.hash_queued()  # The records of read and passed results need names, under the lock.
         if len(task.pinned_ids) > 1 or self.logic.earlier:
             self._matcher.match(task, payload)
 
@@ -153,7 +157,10 @@ class Outbox:
         return results[0] if len(results) == 1 else results or None
 
     def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
-        self._used.on_submitted(task)
+        if task.key:
+            self._used.on_durable_call(task)
+        else:
+            self._tracked.on_submitted(task)
         if task.task_id in self.logic.calls:  # it is restored
             return
         call = self.outgoing(task, payload)
@@ -187,7 +194,10 @@ class Outbox:
         call.item.former_results = []
         if not call.key and task_id in self.logic.uncommitted:  # A durable callee repeats the references in its reply.
             self._origins.on_ended(call.item.task)
-        self._used.on_ended(task_id)
+        if call.key:
+            self._used.needs.pop(task_id, None)
+        else:
+            self._tracked.on_ended(task_id)
         if self.logic.end(task_id) is not None:
             self._acknowledge([(call.actor_id, call.key)])
             call.item.refs = []
@@ -216,7 +226,7 @@ class Outbox:
     def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
         with self._runtime.lock:
             self._origins.on_submitted(constructor, payload, options)
-            self._used.new_actors.add(constructor.task_id)
+            self._tracked.new_actors.add(constructor.task_id)
 
     def kill_uncommitted_children(self) -> None:
         """Kills the named actors that uncommitted methods have created, which frees the names for the next run. Not
@@ -345,7 +355,7 @@ class Outbox:
                 self._log.begun.remove(incoming.key)
         if self._origins.in_use and not self._log.begun.items:
             self._origins.clear()
-        if self._used.ended or self._used.new_actors:
+        if self._tracked.ended or self._tracked.new_actors:
             self._used.on_staged()
         if self.earlier_results.refs and not self._log.begun.items:
             self.earlier_results.drop(self.logic.unfinished, self._matcher.reproduced, self._class_name)

@@ -289,9 +289,7 @@ class RowLoader:
         has_touched = any(inner.touched for inner in self._met)
         self._met = []  # Its references would count as aliases.
         # The next commit must count a row's references, and they may have new ids.
-        if b"load_ref" in row or has_touched:
-            entries.touched[position] = entry
-        elif self._sharing.unshared(entry) is None:  # A `__setstate__` has registered its object, or started a task.
+        if b"load_ref" in row or has_touched or self._sharing.unshared(entry) is None:
             entries.touched[position] = entry
         return entry
 

@@ -78,7 +78,7 @@ def holds_of_tasks(primitive: Any) -> int:
 def free_permits(semaphore: asyncio.Semaphore) -> int:
     """Returns the permits that no task has got. asyncio deducts one as soon as it wakes a waiter."""
     own = vars(semaphore)
-    woken = sum(waiter.done() and not waiter.cancelled() for waiter in own["_waiters"] or ())
+    woken: int = sum(waiter.done() and not waiter.cancelled() for waiter in own["_waiters"] or ())
     value: int = own["_value"]
     return value + woken
 

@@ -126,6 +126,41 @@ def test_sender_and_receiver_agree(cluster, tmp_path, size, method, count, fault
     assert_logs_empty(sender)
 
 
+def pass_with_key(self, receiver, size):
+    self.kept = [draw.remote(size)]
+    return receiver.post.options(idempotency_key="key").remote(self.kept[0])
+
+
+def pass_value_beside_a_waiting_call(self, receiver, size):
+    """The call that has the reference waits for its other argument."""
+    self.kept = [draw.remote(size)]
+    Book.remote().run.remote(print, self.kept[0], ftray.remote(num_cpus=0)(time.sleep).remote(60))
+    return receiver.post.remote(number_in(self.kept[0]))
+
+
+def pass_value_after_a_waiting_call(self, receiver, size):
+    """The result has been read before a call that is released, but waits for its argument."""
+    self.kept = [draw.remote(size)]
+    number = number_in(self.kept[0])
+    ftray.wait([Book.remote().post.remote(ftray.remote(num_cpus=0)(time.sleep).remote(60))], timeout=0.1)
+    return receiver.post.remote(number)
+
+
+@SIZES
+@pytest.mark.parametrize("method", [pass_with_key, pass_value_beside_a_waiting_call, pass_value_after_a_waiting_call])
+@simulated(nodes=0)
+def test_no_call_overtakes_the_record_of_its_value(cluster, tmp_path, size, method):
+    def post_and_crash_once(self, receiver):
+        get(method(self, receiver, size))
+        if not (tmp_path / "crashed").exists():
+            (tmp_path / "crashed").touch()
+            die()
+
+    sender, receiver, _ = books(cluster)
+    get(sender.run.remote(post_and_crash_once, receiver))
+    assert get(receiver.read.remote()) == get(sender.read_again.remote())
+
+
 @simulated(nodes=0)
 def test_a_stored_result_in_a_state_outlives_its_node(cluster):
     book, _, node = books(cluster)
