@@ -328,6 +328,49 @@ def test_an_actor_of_the_previous_release_refuses_an_idempotency_key(previous: P
     assert cluster.python(ROOT, "head", "-c", code, cluster.heads[0]).communicate()[0].split() == ["True", "1"]
 
 
+MOVE_STATES_OF_FORMAT_2 = """
+import sys, time, ftray
+from ftray.util.state import list_actors
+
+ftray.init(address=sys.argv[1])
+
+@ftray.remote(durable=True, num_cpus=0, resources={"home": 1})
+class Counter:
+    def __init__(self, in_rows):
+        self.counts = ftray.util.DurableDict(calls=0) if in_rows else {"calls": 0}
+    def add(self):
+        self.counts["calls"] += 1
+        return self.counts["calls"]
+
+input()
+keyed, in_rows = Counter.remote(False), Counter.remote(True)
+methods = [keyed.add.options(idempotency_key="a"), keyed.add, in_rows.add]
+print(ftray.get([method.remote() for method in methods], timeout=30), flush=True)
+input()
+while not all("it has format 2" in (actor["load_error"] or "") for actor in list_actors()):
+    time.sleep(0.05)
+print("refused", flush=True)
+input()
+for actor in (keyed, in_rows):
+    ftray.restart_actor(actor)
+print(ftray.get([method.remote() for method in methods], timeout=30))
+"""
+
+
+@pytest.mark.slow
+def test_the_previous_release_refuses_states_of_format_2_and_loses_none(previous: Path, cluster: MixedCluster) -> None:
+    """One actor has that format in its snapshot, and the other only in a later record."""
+    wait_ready(cluster.start_only_head(ROOT))
+    driver = cluster.python(ROOT, "head", "-c", MOVE_STATES_OF_FORMAT_2, cluster.heads[0])
+    for release, expected in ((ROOT, "[1, 2, 1]"), (previous, "refused"), (ROOT, "[1, 3, 2]")):
+        node = cluster.start_node(release, "home", "--address", cluster.heads[0], "--num-cpus", "0")
+        pid = wait_ready(node)
+        print(file=driver.stdin, flush=True)
+        assert read_line(driver) == expected
+        os.kill(pid, signal.SIGKILL)
+        node.wait()
+
+
 PROGRESS_AND_KEPT_PIECES = """
 import os, sys, ftray
 
