@@ -264,7 +264,8 @@ class ActorClass(Makes[T, P]):
                 method="__init__",
             )
             observable = ActorOptions(register.resources, getattr(register, "where", None), creation.environment)
-            core.runtime.outbox.on_created(constructor, packed, observable)
+            is_private = creation.adopted and not options.get("get_if_exists")
+            core.runtime.outbox.on_created(constructor, packed, observable, is_private)
         if kept:
             kept.clear()
         handle: ActorHandle = ActorHandle(handle_ref, facts)

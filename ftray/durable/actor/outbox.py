@@ -223,10 +223,15 @@ class Outbox:
     def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
         self._origins.on_exported(function_id, code, has_ticket)
 
-    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
+    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions, is_private: bool) -> None:
         with self._runtime.lock:
             self._origins.on_submitted(constructor, payload, options)
-            self._tracked.new_actors.add(constructor.task_id)
+            self._tracked.new_actors[constructor.task_id] = is_private and not self._reaches_lasting_actor(constructor)
+
+    def _reaches_lasting_actor(self, task: TaskRecord) -> bool:
+        """Whether a call goes to, or passes the handle of, an actor whose effects would outlast this attempt."""
+        new_actors = self._tracked.new_actors
+        return any(x in self._actors.calls and not new_actors.get(x) for x in self._tracked.producers_for(task))
 
     def kill_uncommitted_children(self) -> None:
         """Kills the named actors that uncommitted methods have created, which frees the names for the next run. Not
@@ -297,7 +302,10 @@ class Outbox:
         self._warn_of_limit()
 
     def _describe_early(self, item: Submitted) -> EarlyCall:
-        return self._matcher.describe(item.task, item.payload)
+        early = self._matcher.describe(item.task, item.payload)
+        if early.actor_id in self._tracked.new_actors:
+            early.ends_with_attempt = not self._reaches_lasting_actor(item.task)
+        return early
 
     def _record_begun(self) -> None:
         """Adds the calls that have started since the last staging to the log, so that they run again after a crash."""
@@ -370,8 +378,8 @@ class Outbox:
         for call in (*plan.recorded, *plan.unrecorded):
             call.item.payload = b""
         self._warn_of_limit()
-        if step.unmatched:
-            self._warn_of_unmatched(list(step.unmatched.values()))
+        if step.unmatched and (lasting := [x for x in step.unmatched.values() if not x.ends_with_attempt]):
+            self._warn_of_unmatched(lasting)
 
     def replace_restored(self, calls: list[Outgoing[Submitted]]) -> None:
         self.logic.replace_restored(calls, _describe)
@@ -457,7 +465,8 @@ class Outbox:
             "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
             "for a result, or runs for more than %.0f s after such a call, must make the same calls in each attempt, "
             "also those whose results it passes on. Take times and random numbers as arguments, or give the call an "
-            "idempotency_key that is derived from the arguments or from get_call_id()",
+            "idempotency_key that is derived from the arguments or from get_call_id(). Create a child that calls "
+            "other actors in an earlier call, because each attempt creates a new one",
             self._class_name,
             calls[0].name,
             more,

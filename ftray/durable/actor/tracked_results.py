@@ -77,8 +77,8 @@ class TrackedResults:
         self.ended: dict[bytes, TrackedTask] = {}
         self.readable: OrderedDict[TrackedTask, int] = OrderedDict()
         """The ended tasks without a record whose values the next early call may have, with the size of the values."""
-        self.new_actors: set[bytes] = set()
-        """The actors that the running methods have created."""
+        self.new_actors: dict[bytes, bool] = {}
+        """The actors that the running methods have created, and whether all their effects end with this attempt."""
         self._readable_bytes = 0
         self._ended_max = TRACKED_MIN
 
@@ -89,7 +89,7 @@ class TrackedResults:
         self._runtime.table.add_submitted(result_ids)
         is_retriable = task.actor is None and task.has_node_retry
         counts_when_read = task.actor is None and not self.new_actors
-        uses_new_actor = not self.new_actors.isdisjoint(self.producers_for(task)) if self.new_actors else False
+        uses_new_actor = not self.new_actors.keys().isdisjoint(self.producers_for(task)) if self.new_actors else False
         self.tasks[task_id] = TrackedTask(
             task_id, task.function.own_name, result_ids, is_retriable, counts_when_read, uses_new_actor
         )

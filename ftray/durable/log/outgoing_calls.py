@@ -201,6 +201,8 @@ class OutgoingCalls(Generic[T]):
         call = self.calls.get(task_id)
         if call is None or call.phase is not Phase.EARLY:
             return False
+        if (former := self._log.early.items.get(call.key)) is not None:
+            early.ends_with_attempt = former.ends_with_attempt
         self._log.early.set(call.key, early)
         return True
 

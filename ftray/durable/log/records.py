@@ -147,6 +147,8 @@ class EarlyCall(msgspec.Struct, array_like=True, gc=False):
     sources: tuple[Source, ...] = ()
     """The sources of the references in `inputs`, and then of those inside the call's boxes. Empty if `inputs` says all,
     or version 0.2.0 wrote it."""
+    ends_with_attempt: bool = False
+    """Whether the effect is undone if the method runs again: the callee is its new child, and was given no handles."""
 
 
 class BegunCall(msgspec.Struct, array_like=True, gc=False):

@@ -49,8 +49,9 @@ class CallRecorder(Protocol):
         """A remote function is about to be called. `has_ticket`: its last positional argument is not the user's, but
         names the call in a job with checkpoints. Not under the lock."""
 
-    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
-        """A method has created an actor, whose constructor is described like a call. Not under the lock."""
+    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions, is_private: bool) -> None:
+        """A method has created an actor, whose constructor is described like a call. `is_private`: a repeated method
+        would create another, and this one would end. Not under the lock."""
 
     def on_waiting(self, blocks: bool) -> None:
         """User code waits for a result: a thread if it `blocks`, else a coroutine or a callback. Not under the lock."""

@@ -8,7 +8,7 @@ import pytest
 from support.processes import wait_until
 from support.simulated.backups import simulated_backups  # noqa: F401
 from support.simulated.committed_state import cycle_power
-from support.simulated.durable_actors import SPOT, add_spot, die, get, inject, place_of
+from support.simulated.durable_actors import SPOT, add_spot, die, get, inject, place_of, warnings_in
 from support.simulation import simulated
 
 import ftray
@@ -36,8 +36,10 @@ class Tree:
             self.children[path[0]] = Tree.remote()
         return get(self.children[path[0]].add.remote(path[1:]))
 
-    def create_and_crash_once(self, marker):
+    def create_and_crash_once(self, marker, friend=None):
         self.children["a"] = Tree.remote()
+        get(self.children["a"].keep.remote("friend", friend))
+        get(self.children["a"].keep.remote("result", ftray.remote(**SPOT)(lambda: 1).remote()))
         if not marker.exists():
             marker.touch()
             die()
@@ -123,8 +125,16 @@ def test_the_child_of_a_lost_attempt_ends(cluster, tmp_path, kind):
     get(root.create_and_crash_once.remote(tmp_path / "crashed"))
     assert get(root.add.remote("a")) == 1
     wait_for_live_actors(2)
+    assert not warnings_in(cluster, "equal call")
     ftray.kill(root)
     wait_for_live_actors(0)
+
+
+@simulated(nodes=0)
+def test_the_child_of_a_lost_attempt_gets_a_warning_if_it_could_call_others(cluster, tmp_path):
+    root = root_of(cluster, "owned", tmp_path)
+    get(root.create_and_crash_once.remote(tmp_path / "crashed", Tree.remote()))
+    assert len(warnings_in(cluster, "equal call")) == 1
 
 
 @simulated(nodes=0, driver_on_head=False)
