@@ -11,9 +11,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from support.durable_dicts import SavedActor
 from support.mixed_cluster import MixedCluster, read_line, wait_ready
 from support.processes import ROOT
 
+from ftray.util import DurableDict
 from ftray.wire.releases import PREVIOUS
 
 pytestmark = pytest.mark.needs("history")
@@ -328,6 +330,27 @@ def test_an_actor_of_the_previous_release_refuses_an_idempotency_key(previous: P
     assert cluster.python(ROOT, "head", "-c", code, cluster.heads[0]).communicate()[0].split() == ["True", "1"]
 
 
+@pytest.mark.slow
+def test_the_previous_release_refuses_a_log_with_a_record_of_format_2(previous: Path, cluster: MixedCluster) -> None:
+    actor = SavedActor()
+    actor.commit()
+    actor.state.values = DurableDict(key=1)
+    actor.commit()
+    code = """if True:
+        import sys
+        from ftray.ownership.durable_log import DurableLog
+
+        snapshot, change = map(bytes.fromhex, sys.argv[1:])
+        DurableLog.restore([snapshot])
+        try:
+            DurableLog.restore([snapshot, change])
+        except ValueError as error:
+            print(error)
+    """
+    reader = cluster.python(previous, "old", "-c", code, *(record.hex() for record in actor.records))
+    assert reader.communicate()[0] == "it has format 2, and this release reads format 1\n"
+
+
 MOVE_STATES_OF_FORMAT_2 = """
 import sys, time, ftray
 from ftray.util.state import list_actors
@@ -358,6 +381,7 @@ print(ftray.get([method.remote() for method in methods], timeout=30))
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_previous_release_refuses_states_of_format_2_and_loses_none(previous: Path, cluster: MixedCluster) -> None:
     """One actor has that format in its snapshot, and the other only in a later record."""
     wait_ready(cluster.start_only_head(ROOT))
