@@ -33,6 +33,7 @@ _SWITCHES = (
     "fence_leases",
     "follow_edited_modules",
     "hint_at_kept_results",
+    "hint_at_wasted_time",
     "owner_fate_sharing",
     "pace_blocked_workers",
     "pack_returns",
@@ -172,6 +173,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: no warning when a repeated task or a restarted job calls a durable actor without an idempotency key."""
     hint_at_kept_results: int = 1
     """0: the driver is not told whose results are spilled because the program keeps their references."""
+    hint_at_wasted_time: int = 1
+    """0: no hint when the time goes into deserialising one object, or sending one argument, again and again."""
     value_bytes_max: int = 64 << 20
     """The largest value in the GCS key-value table (exported functions included)."""
     package_bytes_max: int = 100 << 20

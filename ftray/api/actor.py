@@ -217,7 +217,7 @@ class ActorClass(Makes[T, P]):
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
         lasting_class = facts.class_name if _may_rerun_constructor_on_another_cluster(core, options) else ""
-        packed, deps, holds, kept = pack(core, args, kwargs, lasting_class)
+        packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name, lasting_class)
         context = core.runtime.context()
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")

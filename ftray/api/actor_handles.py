@@ -251,7 +251,7 @@ class ActorMethod(Method[P, R]):
         if method.needs_key and not self._idempotency_key and (context.is_repeated or not method.was_checked):
             method.was_checked = True
             warn_if_repeated(core, context, handle._ftray_calls.actor_id, method.info.own_name)
-        data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
+        data, deps, holds, kept = pack(core, args, kwargs, method.info.name) if args or kwargs else NOTHING
         count = method.num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(

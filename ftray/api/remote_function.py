@@ -207,9 +207,9 @@ class RemoteFunction(Runs[F]):
         submit = None
         if self._checkpointing is not None:
             context, args, submit = self._checkpointing.prepare(context, args, kwargs)
-        data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
-        count = self._num_returns
         info = self._ftray_info
+        data, deps, holds, kept = pack(core, args, kwargs, info.name) if args or kwargs else NOTHING
+        count = self._num_returns
         if info.captured_ids:
             holds += info.captured_ids
         task_id = context.prefix + context.counter().to_bytes(4, "little")

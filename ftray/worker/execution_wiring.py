@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
 from ftray.durable.caller.keeping import Keepers, KeptReferences
+from ftray.serialization.package_versions import module_name_of
 from ftray.store.scoreboard import Scoreboard
 from ftray.succession.worker.crashed_callers import CrashedCallers
 from ftray.wire import messages
+from ftray.wire.durable_calls import split_key
 from ftray.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.wire.task_messages import PauseOutput
 from ftray.worker.actor_host.host import ActorHost
@@ -47,6 +49,7 @@ from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
 from ftray.worker.execution.usage_meter import UsageMeter
 from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.objects.waste_hints import LIBRARIES
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -111,6 +114,10 @@ class Execution:
             state.retire(reason)
             shutdown.exit()
 
+        def user_function(call: messages.PushTask | messages.PushActorTask) -> str:
+            code = functions.loaded.get(call.function_id) if isinstance(call, messages.PushTask) else state.actor_class
+            return "" if module_name_of(code).startswith(LIBRARIES) else split_key(functions.task_name(call))[0]
+
         def report() -> None:
             report_tasks()
             libraries.report()
@@ -146,6 +153,7 @@ class Execution:
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock, pauses)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
+        objects.waste.user_function = user_function
         deferred = DeferredCalls(runtime, state, receiver, objects)
         self.callers = CrashedCallers(runtime, receiver, objects)
         migration = Migration(runtime, state, receiver)

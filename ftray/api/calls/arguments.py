@@ -19,12 +19,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ftray import system
 from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
 from ftray.serialization.pickler import noting_pinned
 from ftray.tasks.records import FunctionInfo
+from ftray.waits.waste import STEP_MIN_S
 from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.objects.waste_hints import Argument
 from ftray.worker.runtime.interrupts import deliver_after_pickling
 
 Packed = tuple[bytes, tuple[tuple[int | str, bytes], ...], tuple[bytes, ...], list[Any]]
@@ -50,14 +53,15 @@ def _serialize_for_record(core: Core, args: tuple[Any, ...], kwargs: dict[str, A
     return packed
 
 
-def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], lasting_class: str = "") -> Packed:
+def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], name: str, lasting_class: str = "") -> Packed:
     """Returns (packed arguments, dependencies as (position, object id), ids of all references that the call holds,
     references that the caller must keep alive until it has submitted the call). `lasting_class` names an actor whose
-    constructor may run again on another cluster.
+    constructor may run again on another cluster. `name` is that of the called function.
 
     Raises SerializationError naming the argument, ForeignRefError, ObjectStoreFullError, or ValueError if the inline
     arguments together exceed the message size limit.
     """
+    started_s = system.perf_counter() if core.objects.waste.times_calls else None
     if lasting_class:
         packed = _serialize_for_record(core, args, kwargs, lasting_class)
     else:
@@ -81,6 +85,14 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], lasting_clas
         )
     if not kept and not packed.deps and not payload.refs:
         return data, (), (), kept
+    if kept:
+        core.objects.waste.times_calls = True
+        if started_s is not None and (duration_s := system.perf_counter() - started_s) >= STEP_MIN_S:
+            large_bytes = sum(serialized.size for _, serialized in packed.large)
+            for (position, serialized), ref in zip(packed.large, kept):
+                value = args[position] if isinstance(position, int) else kwargs[position]
+                argument = Argument(name, position, id(value))
+                core.objects.waste.on_sent(argument, serialized, ref._id, duration_s * serialized.size / large_bytes)
     ids = dict.fromkeys(ref._id for ref in kept)
     for position, ref in packed.deps:
         check_current(ref)

@@ -138,7 +138,7 @@ class ArgumentLoader:
             try:
                 if stored:
                     ids = [x for _, x in stored]
-                    _fill(args, kwargs, stored, objects.load_stored(ids, arguments=True, patient=wait))
+                    _fill(args, kwargs, stored, objects.load_stored(ids, call=message, patient=wait))
                 if slices:
                     _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
                 if pointers:

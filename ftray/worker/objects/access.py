@@ -35,6 +35,7 @@ from ftray.serialization.codec import CACHED_AT, PACKED, PLAIN, Serialized, dese
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.tasks.kept_results import KeptResults
+from ftray.waits.waste import STEP_MIN_S
 from ftray.wire import values as kinds
 from ftray.wire.messages import ObjectsLost, PeerHello, PushActorTask, PushTask, ResolveObjects, StorePressure, Value
 from ftray.wire.store_messages import UNREACHABLE
@@ -51,6 +52,7 @@ from ftray.worker.objects.store_client import (
 )
 from ftray.worker.objects.value_cache import ValueCache
 from ftray.worker.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
+from ftray.worker.objects.waste_hints import WasteHints
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -103,6 +105,7 @@ class ObjectAccess(StoreClient):
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
         self.cache = ValueCache(runtime, peers, callbacks)
+        self.waste = WasteHints(runtime, peers)
         self.released = runtime.released
         self.error_reports = ErrorReports(runtime, raylet)
         self._await_failed_s = -1.0
@@ -170,6 +173,8 @@ class ObjectAccess(StoreClient):
             self.sites.pop(object_id, None)
         if object_id in self.cache.watched:
             self.cache.on_freed(object_id)
+        if object_id in self.waste.suspects:
+            self.waste.on_freed(object_id)
 
     def on_store_pressure(self, message: StorePressure) -> None:
         """Also drops the cached values that have views, so that their objects can be spilled."""
@@ -672,14 +677,19 @@ class ObjectAccess(StoreClient):
         return self.load_stored([object_id], timeout_s, patient=patient)[0]
 
     def load_stored(
-        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
+        self,
+        object_ids: list[bytes],
+        timeout_s: float | None = None,
+        call: PushTask | PushActorTask | None = None,
+        patient: bool = True,
     ) -> list[Any]:
-        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
-        task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
+        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `call` is the task whose
+        arguments they are. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
         if self.cache.values and (cached := self.cache.find(object_ids)):
             missing = [x for x in object_ids if x not in cached]
-            loaded = iter(self.load_stored(missing, timeout_s, arguments, patient) if missing else ())
+            loaded = iter(self.load_stored(missing, timeout_s, call, patient) if missing else ())
             return [cached[x] if x in cached else next(loaded) for x in object_ids]
+        arguments = call is not None
         # Open all views first: each pin counts one, and an error in the first value must not leak the others.
         views = self._with_recovery(lambda left_s: self.views_of(object_ids, left_s, arguments), timeout_s, patient)
         if views is None:
@@ -697,9 +707,13 @@ class ObjectAccess(StoreClient):
             view = views.pop()
             value = load_stored_array(view) if view[0] == PACKED else None
             if value is None:
+                started_s = system.perf_counter()
                 with loading_refs(self.ref_loader(object_id)):
                     value = deserialize(view, load=load)
-                if view[0] == PACKED and view[CACHED_AT]:
+                is_cached = view[0] == PACKED and view[CACHED_AT] != 0
+                if (duration_s := system.perf_counter() - started_s) >= STEP_MIN_S:
+                    self.waste.on_loaded(object_id, duration_s, is_cached, call)
+                if is_cached:
                     self.cache.add(object_id, value, len(view))
                 elif view[0] == PACKED:
                     note_array(view, value)

@@ -312,6 +312,17 @@ def stage_that_is_kept_in_a_list(cluster, effects):
     return results, any("keeps their references" in line for line in cluster.world.sim.log)
 
 
+@turned_off_by("hint_at_wasted_time")
+def table_that_each_task_unpickles(cluster, effects):
+    class SlowToLoad:
+        def __reduce__(self):
+            return time.sleep, (0.5,)
+
+    table = ftray.put([1, SlowToLoad(), bytes(BLOCK)])
+    results = ftray.get([total.remote(effects, table) for _ in range(20)])
+    return results, any("again and again" in line for line in cluster.world.sim.log)
+
+
 @turned_off_by("spill_threshold_percent", 100.0)
 def nearly_full_store(cluster, effects):
     refs = [load.remote(effects, number) for number in range(14)]
