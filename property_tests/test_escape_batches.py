@@ -12,6 +12,7 @@ from support.plugins.hypothesis_profiles import sequences
 
 from ftray.ids import PUT_INDEX
 from ftray.lineage.table import Lineage
+from ftray.lineage.uses import Uses
 from ftray.ownership.objects import Location, ObjectTable
 from ftray.ownership.references import ReferenceTable
 from ftray.succession.logic.batches import Batches
@@ -28,7 +29,7 @@ class Escapes(RuleBasedStateMachine):
         super().__init__()
         self.table = ReferenceTable(b"o" * 16)
         self.states = ObjectTable(self.table.entries)
-        self.log = EscapeLog(self.table, Lineage(0), self)
+        self.log = EscapeLog(self.table, Lineage(0), Uses({}, Lineage(0)), self)
         self.batches = Batches(self.log, self.table.entries, lambda: self.has_peers)
         self.numbers = itertools.count(1)
         self.contents = {}
@@ -49,6 +50,9 @@ class Escapes(RuleBasedStateMachine):
 
     def unfinished(self, task_id):
         return None
+
+    def delivered_digests(self, task_id):
+        return {}
 
     def is_child(self, object_id):
         return False

@@ -11,6 +11,7 @@ from support.plugins.hypothesis_profiles import sequences
 from ftray.ids import PUT_INDEX, return_id
 from ftray.lineage.references import LineageReferences
 from ftray.lineage.table import ALL_RETURNS, Lineage
+from ftray.lineage.uses import Uses
 from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.references import Forgot, Freed, ReferenceTable
 from ftray.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
@@ -34,7 +35,7 @@ class Records(RuleBasedStateMachine):
         self.states = ObjectTable(self.table.entries)
         self.lineage = Lineage(1 << 30)
         self.references = LineageReferences(self.lineage, self.table, lambda object_id: None)
-        self.log = EscapeLog(self.table, self.lineage, self)
+        self.log = EscapeLog(self.table, self.lineage, Uses(self.table.entries, self.lineage), self)
         self.references.on_changed = lambda task_id, holds: self.log.on_task_changed(task_id)
         self.cls = TaskDispatcher(TaskTable(), 8, 8, 1000.0, 1000.0).class_for("shape", {"CPU": 1.0}, "f")
         self.numbers = itertools.count(1)
@@ -47,6 +48,9 @@ class Records(RuleBasedStateMachine):
 
     def unfinished(self, task_id):
         return self.tasks.get(task_id)
+
+    def delivered_digests(self, task_id):
+        return {}
 
     def is_child(self, object_id):
         return False

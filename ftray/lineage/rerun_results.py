@@ -181,6 +181,8 @@ class RerunResults:
         False if the rerun has to wait. `is_whole`: the attempt has made all results, and can replace another."""
         task = run.task
         differing = [index for index, digest in digests.items() if are_different(run.digests.get(index, 0), digest)]
+        if differing and task.num_returns > 1:  # A predecessor's attempt may not have delivered all returns.
+            differing += [index for index in digests if index not in run.digests]
         if not (needed := self._needed(task, differing) if differing else []):
             run.digests.update({index: digest for index, digest in digests.items() if not run.digests.get(index)})
             return True

@@ -7,8 +7,9 @@ Rules
 - A result is *seen* once the program has got it, or it has gone where this owner cannot take it back: to another
   process, an actor, a generator, or a task that is checkpointed or may not run twice. Its task's inputs are seen too.
 - A task whose results are dropped unread has run for its effects, so its inputs count as seen.
-- The results of a task that is not in the graph count as seen. So forgetting a task is always safe, and a successor
-  starts with an empty graph.
+- The results of a task that is not in the graph count as seen. So forgetting a task is always safe.
+- A successor is told only which tasks are unseen, and finds their readers in the lineage. Any use that it could not
+  find there is reported through `on_recorded_used`, and waits until a successor would know of it.
 - The graph holds no references. It changes no object's lifetime, and a rollback may find that an input is gone.
 
 Rejected: lineage for small results (an unread count would keep the large arguments of all tasks before it).
@@ -16,15 +17,16 @@ Rejected: lineage for small results (an unread count would keep the large argume
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.references import TASK_BYTES
-from ftray.lineage.table import Lineage
-from ftray.ownership.objects import INLINE
+from ftray.lineage.table import Lineage, LineageEntry
+from ftray.ownership.objects import INLINE, PENDING
 from ftray.ownership.references import Entry
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import ENDED
@@ -69,6 +71,13 @@ class TrackedTask(Struct, eq=False, gc=False):
     freed: int = 0
     """So many leading results are known to have no entries."""
     size_bytes: int = 0
+    is_recorded: bool = False
+    """The owner's records may tell a successor that the task is unseen."""
+
+    @property
+    def may_mix_attempts(self) -> bool:
+        """Whether a result is one of several, or may be made from one of several."""
+        return self.task.num_returns > 1 or bool(self.sources)
 
     def mask(self, object_id: bytes) -> int:
         """The mask of one result. A container stands for all."""
@@ -86,6 +95,10 @@ class Uses:
         self.tasks: dict[bytes, TrackedTask] = {}
         self.may_track: Callable[[TaskRecord], bool] = lambda task: True
         """Whether all uses of a new task's results will be reported here."""
+        self.on_recorded_used: Callable[[TrackedTask, bytes], None] = lambda tracked, reader_id: None
+        """Reports a use of a task that `is_recorded`. The id is that of its new reader, or empty for any other use."""
+        self.unheld: dict[bytes, int] = {}
+        """The tasks whose results may not be used until some records are held, with the number of these."""
         self.rollbacks = 0
         """How often values were replaced. A `get` that overlaps a replacement reads its values again."""
         self._size_bytes = 0
@@ -128,17 +141,21 @@ class Uses:
 
     def on_sent(self, task: TaskRecord) -> None:
         """An attempt of a task or actor call gets the values of its top-level arguments."""
-        tasks = self.tasks
-        if (known := tasks.get(task.task_id)) is not None:
+        if (known := self.tasks.get(task.task_id)) is not None:
             self._note_inputs(known, task.original or task)
+        if masks := self._argument_masks(task):
+            self._link(task.original or task, masks)
+
+    def _argument_masks(self, task: TaskRecord) -> dict[bytes, int]:
+        """The tracked tasks that make a task's top-level arguments, each with the mask of these."""
+        tasks = self.tasks
         masks: dict[bytes, int] = {}
         for position, object_id in task.deps:
             if (source := tasks.get(object_id[:TASK_ID_BYTES])) is not None:
                 mask = _BITS[position[1] % MASK_BITS] if type(position) is tuple else source.mask(object_id)
                 source_id = source.task.task_id
                 masks[source_id] = masks[source_id] | mask if source_id in masks else mask
-        if masks:
-            self._link(task.original or task, masks)
+        return masks
 
     def readers_among(self, object_id: bytes, running: Iterable[TaskRecord]) -> list[TaskRecord]:
         """The tasks for which a worker asks for a value: those that it runs with the reference in their arguments."""
@@ -149,6 +166,8 @@ class Uses:
         for task in readers:
             if (source := self.tasks.get(object_id[:TASK_ID_BYTES])) is not None:
                 source.is_lent = True
+                if source.is_recorded:
+                    self.on_recorded_used(source, b"")
                 self._link(task.original or task, {source.task.task_id: source.mask(object_id)})
                 if (reader := self.tasks.get(task.task_id)) is not None:
                     reader.has_borrowed = True
@@ -197,8 +216,42 @@ class Uses:
             else:
                 source.readers[task_id] = mask
                 reader.sources.append(source_id)
+                if source.is_recorded:
+                    self.on_recorded_used(source, task_id)
         if self._is_unused(reader):
             self._forget(task_id)
+
+    # --- successors --------------------------------------------------------------------------------------------------
+
+    def is_unseen(self, task_id: bytes, inherited: Container[bytes]) -> bool:
+        """Whether a successor that gets the `inherited` tasks could take back all uses of this one, which has ended."""
+        tracked = self.tasks.get(task_id)
+        if tracked is None or tracked.seen or tracked.is_lent or not tracked.may_mix_attempts:
+            return False
+        return task_id in self._lineage.tasks and all(x in inherited for x in tracked.readers)
+
+    def inherit(self, unseen: Container[bytes]) -> None:
+        """Builds a successor's graph from its lineage, and from the tasks that its predecessor has called unseen."""
+        ended = {x: found for x, found in self._lineage.tasks.items() if not self._has_no_results_yet(found)}
+        for task_id, found in self._lineage.tasks.items():
+            task = found.task
+            is_new_reader = task_id not in ended and task.actor is None and task.num_returns > 0
+            if (task_id in unseen or is_new_reader) and self.may_track(task):
+                record = replace(task, pinned_ids=(*task.pinned_ids, *found.needs), state=ENDED)
+                tracked = self.tasks[task_id] = TrackedTask(record, task.result_count, digests=found.digests)
+                self._note_inputs(tracked, record)
+        for task_id, found in ended.items():
+            for source_id, mask in self._argument_masks(found.task).items():
+                if (reader := self.tasks.get(task_id)) is None or reader.seen:
+                    self._see(source_id, mask)
+                else:
+                    self.tasks[source_id].readers[task_id] = mask
+                    reader.sources.append(source_id)
+
+    def _has_no_results_yet(self, found: LineageEntry) -> bool:
+        task = found.task
+        results = (item_id(task.task_id, task.num_returns, index) for index in range(task.result_count))
+        return not found.digests and {self._entries[x].state for x in results if x in self._entries} == {PENDING}
 
     # --- the graph ---------------------------------------------------------------------------------------------------
 
@@ -244,6 +297,8 @@ class Uses:
             if (tracked := tasks.get(task_id)) is None:
                 continue
             tracked.seen |= mask or ALL_RESULTS
+            if tracked.is_recorded:
+                self.on_recorded_used(tracked, b"")
             while tracked.sources:
                 source_id = tracked.sources.pop()
                 if (source := tasks.get(source_id)) is not None and task_id in source.readers:

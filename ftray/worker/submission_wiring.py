@@ -205,7 +205,9 @@ class Submission:
         peers.serve(WhatIsAwaited, AwaitedWork(runtime, gcs, dispatcher, actors, groups).on_query)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
         self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper)
-        escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)
+        escapes = Escapes(
+            runtime, raylet, functions, objects, logic, resubmitter, actors, keepers, tasks.delivered_digests
+        )
         self.escapes = runtime.escapes = escapes
         self.trimming = trimming = ContainerTrimming(runtime, raylet, copies, dispatcher.tasks, logic, escapes)
         tasks.on_container = trimming.containers.add

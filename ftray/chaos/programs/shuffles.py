@@ -78,7 +78,7 @@ def pieces_of(dealer, step, mapper, count, size, seeded, options):
     return [start(pick_rows, drawn, part, count) for part in range(count)]
 
 
-def shuffle(step, pause, dealer, mappers, count, size, reduced_size, seeded, listed, reads, stages, options):
+def reducers_of(step, dealer, mappers, count, size, reduced_size, seeded, listed, stages, options):
     gather = ftray.remote(max_retries=-1)(gather_rows)
 
     def reduce_next():
@@ -87,11 +87,24 @@ def shuffle(step, pause, dealer, mappers, count, size, reduced_size, seeded, lis
         return gather.remote(0, reduced) if stages > 1 else reduced
 
     pieces = [pieces_of(dealer, step, mapper, count, size, seeded, options) for mapper in range(mappers)]
-    first = [reduce_next() for _ in range(count // 2)]
+    return (reduce_next() for _ in range(count))
+
+
+def submit_shuffle(step, **how):
+    return list(reducers_of(step, **how))
+
+
+def shuffle(step, pause, reads, delegated, **how):
+    if delegated:
+        owner = ftray.remote(max_calls=step % 2, **how["options"])(submit_shuffle)
+        reducers = iter(ftray.get(owner.remote(step, **how)))
+    else:
+        reducers = reducers_of(step, **how)
+    first = [next(reducers) for _ in range(how["count"] // 2)]
     ftray.wait(first, num_returns=len(first), fetch_local=False)
     seen = ftray.get(first) if reads else []
     pause(step)
-    second = [reduce_next() for _ in range(count - count // 2)]
+    second = list(reducers)
     return tuple(sorted(row for rows, _ in seen + ftray.get(second if reads else first + second) for row in rows))
 """
 
@@ -113,6 +126,7 @@ def with_shuffle(rng: Random, program: s.Program) -> s.Program:
         seeded=seeded,
         listed=rng.random() < 0.2,
         reads=rng.random() < 0.3 and (seeded or dealer != "picks"),  # A single value would change, with a warning.
+        delegated=rng.random() < 0.3 and (seeded or dealer != "picks"),
     )
     return s.Program(program.shape, (*program.steps, step))
 
@@ -122,7 +136,7 @@ def line_of(step: s.Shuffle, shape: s.Shape) -> str:
     how = (
         f'dealer="{step.dealer}", mappers={step.mappers}, count={step.count}, size={step.padding}, '
         f"reduced_size={step.reduced_padding}, seeded={step.seeded}, listed={step.listed}, reads={step.reads}, "
-        f"stages={step.stages}, options={options}"
+        f"stages={step.stages}, delegated={step.delegated}, options={options}"
     )
     return f"probe.read({step.id}, lambda: shuffle({step.id}, probe.pause, {how}))"
 
@@ -152,7 +166,9 @@ def _errors(step: s.Shuffle, shape: s.Shape, faults: FaultSummary) -> set[str]:
         errors.add(e.EVICTED)
     if faults.node_deaths >= e.CRASHES_FATAL:
         errors.add(e.NODE_DIED)
-    is_irreversible = step.reads or step.dealer == "stream" or shape.lineage_bytes
+    if step.delegated and faults.may_lose_all_copies:
+        errors.update((e.OWNER_DIED, e.LOST, e.NOT_REBUILT))
+    is_irreversible = step.reads or step.delegated or step.dealer == "stream" or shape.lineage_bytes
     if faults.total and is_irreversible and not step.seeded:
         errors.add(e.DIFFERED)
     return errors

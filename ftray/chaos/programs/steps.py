@@ -449,6 +449,8 @@ class Shuffle(_Step, frozen=True):
     """The reducers get their pieces as a list of references."""
     reads: bool = False
     """The driver gets the first partitions before the others are submitted."""
+    delegated: bool = False
+    """A task submits all mappers and reducers, so a successor may own their results."""
 
 
 Drill = Payroll | Backlog | Billing

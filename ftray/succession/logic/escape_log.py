@@ -9,6 +9,7 @@ and so has all that it depends on: the objects inside it, its unfinished task or
 | a task's id | a `PackedLineage` of that task |
 | `FUNCTION` + id | the serialized function |
 | `ACTOR` + id | `Arguments` of a detached actor |
+| `UNSEEN` + a task's id | a mark: only recorded tasks have read its results (`lineage/uses.py`) |
 
 Rules
 - Each batch of changes leaves the records closed under these dependencies. A task that is ending may be neither
@@ -34,9 +35,11 @@ from typing import Any, Protocol
 import msgspec
 
 from ftray.ids import OBJECT_ID_BYTES, PUT_INDEX, TASK_ID_BYTES, BinaryTaskId, task_id_of
+from ftray.lineage.comparison import Digests, pack_digests, unpack_digests
 from ftray.lineage.errors import may_rerun
 from ftray.lineage.references import TASK_BYTES
 from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
+from ftray.lineage.uses import Uses
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.references import COVERED, Entry, ReferenceTable
 from ftray.succession.logic.lineage_transfer import PackedClass, PackedLineage, PackedTask, pack_tasks, unpack
@@ -46,6 +49,7 @@ from ftray.tasks.streams import item_index
 
 FUNCTION = b"function:"
 ACTOR = b"actor:"
+UNSEEN = b"unseen:"
 FUNCTIONS_MAX = 64
 """Functions that no recorded task uses are deleted when more than this many functions are recorded."""
 _PENDING = PENDING.value
@@ -85,6 +89,7 @@ class Owner(Protocol):
     """What the log asks of the rest of its process."""
 
     def unfinished(self, task_id: bytes) -> TaskRecord | None: ...
+    def delivered_digests(self, task_id: bytes) -> Digests: ...
     def is_handle(self, object_id: bytes) -> bool: ...
     def is_child(self, object_id: bytes) -> bool: ...
     def function(self, function_id: bytes) -> bytes | None: ...
@@ -98,9 +103,10 @@ class Owner(Protocol):
 class EscapeLog:
     """The keys that one owner has recorded, and the changes that it has yet to send."""
 
-    def __init__(self, table: ReferenceTable, lineage: Lineage, owner: Owner) -> None:
+    def __init__(self, table: ReferenceTable, lineage: Lineage, uses: Uses, owner: Owner) -> None:
         self._entries = table.entries
         self._lineage = lineage
+        self._uses = uses
         self._owner = owner
         self.objects: dict[bytes, int] = {}
         """The size of each recorded object's record."""
@@ -113,6 +119,9 @@ class EscapeLog:
         """Each task's recorded results that are pending or stored."""
         self._stale: dict[bytes, None] = {}
         """Tasks to review."""
+        self._unseen: set[bytes] = set()
+        self._stale_marks: dict[bytes, None] = {}
+        """Tasks that may gain or lose their mark."""
         self._functions: set[bytes] = set()
         self._actors: set[bytes] = set()
         self._kept: set[bytes] = set()
@@ -128,7 +137,7 @@ class EscapeLog:
 
     @property
     def needs_review(self) -> bool:
-        return bool(self._deleted or self._stale)
+        return bool(self._deleted or self._stale or self._stale_marks)
 
     def has_task(self, task_id: bytes) -> bool:
         return task_id in self._tasks
@@ -172,6 +181,12 @@ class EscapeLog:
             return True
         return False
 
+    def unmark(self, task_id: bytes) -> None:
+        """Deletes a task's mark in the next batch, even if that reviews nothing."""
+        if task_id in self._unseen:
+            self._unseen.remove(task_id)
+            self.changes[UNSEEN + task_id] = b""
+
     def add_actor(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         self.add(holds)
         self._actors.add(actor_id)
@@ -187,6 +202,8 @@ class EscapeLog:
         if review:
             while self._stale:
                 self._review(self._stale.popitem()[0])
+            while self._stale_marks:
+                self._review_mark(self._stale_marks.popitem()[0])
             if len(self._functions) > FUNCTIONS_MAX:
                 for function_id in sorted(self._functions - {each for _, each in self._tasks.values()}):
                     self._functions.remove(function_id)
@@ -275,6 +292,8 @@ class EscapeLog:
             self.size_bytes += len(data) - self._tasks.get(each.task_id, (0,))[0]
             self._tasks[each.task_id] = len(data), function_id
             self._put(each.task_id, data)
+            if each.task_id in self._uses.tasks:
+                self._stale_marks[each.task_id] = None
             left += task.pinned_ids
             tasks += [self._lineage.tasks[task_id_of(x)] for x in each.needs]
         return found is not None
@@ -303,16 +322,27 @@ class EscapeLog:
             record.args = b""
             record.pinned_ids = ()
         yielded = ALL_RETURNS if task.num_returns >= 0 else Yielded(0, complete=False)
-        return LineageEntry(task_id, record, TASK_BYTES + len(record.frame) + len(record.args), (), yielded)
+        size = TASK_BYTES + len(record.frame) + len(record.args)
+        digests = pack_digests(self._owner.delivered_digests(task_id))
+        return LineageEntry(task_id, record, size, (), yielded, digests=digests)
 
     def _review(self, task_id: bytes) -> None:
         left: list[bytes] = []
         if not self._write_tasks(task_id, left) and task_id in self._tasks:
             self.size_bytes -= self._tasks.pop(task_id)[0]
             self._delete(task_id)
+            tracked = self._uses.tasks.get(task_id)
+            for each in (task_id, *(tracked.sources if tracked is not None else ())):
+                self.unmark(each)
             for object_id in filter(self._lineage.was_evicted, self.results_of(task_id)):
                 self._write_object(object_id, left)
         self.add(left)
+
+    def _review_mark(self, task_id: bytes) -> None:
+        if task_id in self._tasks and task_id not in self._unseen and self._uses.is_unseen(task_id, self._tasks):
+            self._unseen.add(task_id)
+            self._uses.tasks[task_id].is_recorded = True
+            self._put(UNSEEN + task_id, b"1")
 
     def depended_on(self, object_ids: Iterable[bytes], wanted: Container[bytes]) -> list[bytes]:
         """The objects among `wanted` that a successor needs in order to serve `object_ids`."""
@@ -351,6 +381,7 @@ class _Records(msgspec.Struct):
     functions: dict[bytes, bytes] = {}
     classes: dict[BinaryTaskId, dict[int, PackedClass]] = {}
     """The scheduling class of each task, by its id in the owner. An actor call has none."""
+    unseen: set[bytes] = set()
 
 
 def read_records(
@@ -362,11 +393,13 @@ def read_records(
     actors need in order to restart.
     """
     decoded = _decode(worker_id, records)
+    all_tasks = list(decoded.tasks.values())
     _drop_incomplete(decoded.tasks, decoded.objects)
     objects, tasks, results = _reachable(decoded, only_kept)
     lineage = PackedLineage([], {}, decoded.functions, {})
     for task_id, task in tasks.items():
         _set_results(task, results.get(task_id, []), objects)
+        _add_digests(task, objects)
         task.last_attempt = max(task.attempt, task.last_attempt) + attempts_skipped
         task.unstarted += attempts_skipped
         lineage.tasks.append(task)
@@ -376,6 +409,8 @@ def read_records(
             lineage.copies[object_id] = record.copies or 2, ()
     lineage.identities = {x: record.identity for x, record in objects.items() if record.identity}
     lineage.evicted = tuple(task_id_of(x) for x, record in objects.items() if record.evicted)
+    read_by_dropped = {task_id_of(x) for task in all_tasks if task.task_id not in tasks for _, x in task.deps}
+    lineage.unseen = tuple(x for x in tasks if x in decoded.unseen and x not in read_by_dropped)
     return _snapshot(objects, lineage, decoded.actors), lineage
 
 
@@ -395,6 +430,8 @@ def _decode(worker_id: bytes, records: Mapping[bytes, bytes]) -> _Records:
             decoded.functions[key.removeprefix(FUNCTION)] = data
         elif key.startswith(ACTOR):
             decoded.actors[key.removeprefix(ACTOR)] = msgspec.msgpack.decode(data, type=Arguments)
+        elif key.startswith(UNSEEN):
+            decoded.unseen.add(key.removeprefix(UNSEEN))
     return decoded
 
 
@@ -432,6 +469,17 @@ def _set_results(task: PackedTask, results: list[bytes], objects: Mapping[bytes,
             stored = (index for x, index in indexes.items() if objects[x].state == _IN_STORE)
             task.yielded = Yielded(max(task.yielded.items, max(stored, default=-1) + 1), complete=False)
         task.held = tuple(x for x, index in indexes.items() if 0 <= index < task.yielded.items)
+
+
+def _add_digests(task: PackedTask, objects: Mapping[bytes, ObjectRecord]) -> None:
+    """Adds the digests of the stored results, whose records may be newer than their task's."""
+    digests = unpack_digests(task.digests)
+    for object_id in task.held:
+        index = item_index(object_id, task.num_returns)
+        _, digest = objects[object_id].identity or (0, 0)
+        if digest and index != task.num_returns:  # A container is compared by its slices.
+            digests[index] = digest
+    task.digests = pack_digests(digests)
 
 
 def _snapshot(

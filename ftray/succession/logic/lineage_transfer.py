@@ -128,6 +128,8 @@ class PackedLineage(msgspec.Struct, array_like=True):
     """The objects that stay pinned. They are listed here because the fields of the snapshot are fixed."""
     identities: Identities = {}
     """The rest of the snapshot's locations, for the same reason."""
+    unseen: tuple[bytes, ...] = ()
+    """The tasks whose results only other tasks of this lineage have read (`lineage/uses.py`)."""
 
 
 def pack(
@@ -137,6 +139,7 @@ def pack(
     copies: Copies | None = None,
     pinned: tuple[bytes, ...] = (),
     identities: Identities | None = None,
+    unseen: tuple[bytes, ...] = (),
 ) -> bytes:
     """Serializes the lineage of an exiting owner. None of its tasks may be running."""
     packed = pack_tasks(lineage.tasks.values())
@@ -144,6 +147,7 @@ def pack(
     packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
     packed.pinned = pinned
     packed.identities = identities or {}
+    packed.unseen = unseen
     return msgspec.msgpack.encode(packed)
 
 

@@ -8,7 +8,8 @@ Role: shell around `succession/logic/escape_log.py` and `batches.py`. Methods ru
 | a reference inside an argument, in a worker | the call of `remote` |
 | an argument of a detached actor | the call of `remote` |
 | any other, when its borrower registers; in a driver, only one that outlives the job | the acknowledgement |
-| the value of a recorded task | the borrowers that read it |
+| the value of a recorded task | the borrowers that read it; if it may mix attempts, also its uses in this process |
+| the first use of a result that is recorded as unseen | all uses of that task's results |
 
 Rule: a successor runs a task again as its record says. So the arguments of a recorded task that ends, or is evicted
 from the lineage, are released only when the records of that change are held.
@@ -22,9 +23,11 @@ from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
 from typing import Any
 
-from ftray.ids import PUT_INDEX, RETURN_INDEX
+from ftray.ids import PUT_INDEX, RETURN_INDEX, TASK_ID_BYTES
+from ftray.lineage.comparison import Digests
 from ftray.lineage.effects import TaskResubmitter
 from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.uses import TrackedTask
 from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
@@ -64,6 +67,7 @@ class Escapes:
         tasks: TaskResubmitter,
         actors: ActorSubmitter,
         keepers: Container[bytes],
+        delivered_digests: Callable[[bytes], Digests],
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
@@ -75,7 +79,9 @@ class Escapes:
         self._actors = actors.calls
         self._adopted = actors.creation.adopted
         self.unfinished: Callable[[bytes], TaskRecord | None] = tasks.find
-        self._log = EscapeLog(runtime.table, reconstruction.lineage, self)
+        self.delivered_digests: Callable[[bytes], Digests] = delivered_digests
+        self._uses = reconstruction.uses
+        self._log = EscapeLog(runtime.table, reconstruction.lineage, self._uses, self)
         self.batches = Batches(self._log, runtime.entries, lambda: reconstruction.enabled)
         self.recorded = self._log.objects
         self.received: dict[bytes, bytes] = {}
@@ -87,6 +93,7 @@ class Escapes:
         """The process is exiting, and its records no longer change."""
         self._warned = self._review_due = False
         reconstruction.on_pending = self._on_pending
+        self._uses.on_recorded_used = self._on_used
         raylet.router.register(RecordsHeld, self._on_held)
 
     @property
@@ -144,7 +151,22 @@ class Escapes:
 
     def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
         self._record_value(object_id)
-        return object_id not in self.batches.unheld or self.batches.wait((object_id,), on_held)
+        is_held = object_id not in self.batches.unheld and object_id[:TASK_ID_BYTES] not in self._uses.unheld
+        return is_held or self.batches.wait((object_id,), on_held)
+
+    def delays_use(self, object_ids: Iterable[bytes]) -> bool:
+        is_delayed = False
+        for object_id in object_ids:
+            if object_id in self._pending and not self._runtime.states.is_pending(object_id):
+                self._record_value(object_id)  # The object's other waiters may be told first.
+            is_delayed = is_delayed or object_id[:TASK_ID_BYTES] in self._uses.unheld
+        return is_delayed and self.batches.has_unheld
+
+    def before_use(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
+        return not self.delays_use(object_ids) or self.batches.wait((), on_held)
+
+    def wait_for_use(self, object_ids: Iterable[bytes]) -> None:
+        self._block(partial(self.before_use, object_ids))
 
     def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         def record(on_held: Callable[[], None]) -> bool:
@@ -301,7 +323,28 @@ class Escapes:
             self.batches.send(self._log.take(review=False))
             self._send()
             self.batches.mark_unheld((object_id,))
+            tracked = self._uses.tasks.get(object_id[:TASK_ID_BYTES])
+            if tracked is not None and tracked.may_mix_attempts:
+                self._delay_uses(tracked.task.task_id)
             self._review_later()
+
+    def _on_used(self, tracked: TrackedTask, reader_id: bytes) -> None:
+        if not self._log.has_task(reader_id):
+            tracked.is_recorded = False
+            self._log.unmark(tracked.task.task_id)
+            self.batches.send(self._log.take(review=False))
+            self._send()
+            self._delay_uses(tracked.task.task_id)
+
+    def _delay_uses(self, task_id: bytes) -> None:
+        """Makes the uses of a task's results wait until the records that have been sent are held."""
+        if not self.is_final and not self.batches.wait((), partial(self._allow_uses, task_id)):
+            self._uses.unheld[task_id] = self._uses.unheld.get(task_id, 0) + 1
+
+    def _allow_uses(self, task_id: bytes) -> None:
+        self._uses.unheld[task_id] -= 1
+        if not self._uses.unheld[task_id]:
+            del self._uses.unheld[task_id]
 
     def _review_later(self, delay_ms: float = REVIEW_MS) -> None:
         if self.batches.needs_review and not (self._review_due and delay_ms):

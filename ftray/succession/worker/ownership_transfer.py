@@ -139,11 +139,10 @@ class OwnershipTransfer:
         self._peers.leave()
         locations = {x: found for x, entry in self._runtime.entries.items() if (found := location_of(entry))}
         identities = {x: (found.attempt, found.digest) for x, found in locations.items()}
+        unseen = tuple(x for x in lineage.tasks if self._reconstruction.uses.is_unseen(x, lineage.tasks))
         self._escapes.stop()
-        link.send(
-            TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)),
-            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned, identities),
-        )
+        packed = pack(lineage, functions, lost_nodes, self._copies.states(), pinned, identities, unseen)
+        link.send(TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)), pickle.dumps(state, 5) + packed)
 
     def _inherited_actors(self) -> InheritedActors:
         creation = self._actors.creation
@@ -211,6 +210,7 @@ class OwnershipTransfer:
         self._functions.inherit(packed.functions)
         self._reconstruction.references.restore(make_tasks(packed, classes, self._actors.watch))
         self._reconstruction.lineage.note_evicted(packed.evicted)
+        self._reconstruction.uses.inherit(set(packed.unseen))
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
         self._reconstruction.on_inherited(

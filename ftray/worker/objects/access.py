@@ -491,7 +491,7 @@ class ObjectAccess(StoreClient):
         if entry is not None and entry.state is PENDING and timeout_s is None:
             self.wait_ready((ref,), None)
         if entry is not None and not runtime.released and not runtime.inside():
-            if (tracked := self.uses.tasks) and ref._id[:TASK_ID_BYTES] in tracked:
+            if ((tracked := self.uses.tasks) and ref._id[:TASK_ID_BYTES] in tracked) or self.uses.unheld:
                 return self.get((ref,), timeout_s)[0]
             if entry.state is INLINE:
                 data = entry.value
@@ -515,20 +515,24 @@ class ObjectAccess(StoreClient):
         rollbacks = uses.rollbacks
         load = self._load_outcomes if returns_errors else self._load_all
         values = load(refs, deadline)
-        while (uses.tasks or uses.rollbacks != rollbacks) and not self.mark_seen([x._id for x in refs], rollbacks):
+        while uses.tasks or uses.unheld or uses.rollbacks != rollbacks:
+            if self.mark_seen([x._id for x in refs], rollbacks):
+                break
             rollbacks = uses.rollbacks
             values.clear()
             values = load(refs, deadline)
         return values
 
-    def mark_seen(self, object_ids: Iterable[bytes], rollbacks: int) -> bool:
+    def mark_seen(self, object_ids: Sequence[bytes], rollbacks: int) -> bool:
         """Records that the program gets these values, which were read when `Uses.rollbacks` had this count. Returns
         False instead if they may have been replaced since. Not under the lock."""
         with self.runtime.lock:
             if self.uses.rollbacks != rollbacks:
                 return False
             self.uses.on_seen(object_ids)
-            return True
+        if self.uses.unheld and self.runtime.escapes is not None:
+            self.runtime.escapes.wait_for_use(object_ids)
+        return True
 
     def _load_all(self, refs: Sequence[Any], deadline: float | None) -> list[Any]:
         """The values of objects that were ready."""

@@ -45,6 +45,15 @@ class EscapeRecorder(Protocol):
     def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
         """Like `escape`, for a recorded object whose value is about to be sent to a borrower."""
 
+    def delays_use(self, object_ids: Iterable[bytes]) -> bool:
+        """Whether a successor would not yet know of a use of these values, which `Uses` has been told."""
+
+    def before_use(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
+        """True unless that use is delayed. Else `on_held` is called when it may go on."""
+
+    def wait_for_use(self, object_ids: Iterable[bytes]) -> None:
+        """Like `before_use`, and blocks. Not under the lock."""
+
     def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         """Like `wait`, for the arguments of a detached actor."""
 

@@ -12,6 +12,7 @@ the actor, and fails if it never will. That is how others with its handle learn 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -173,10 +174,12 @@ class ActorCreator:
         calls = self._actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
             return  # killed, or its last handle was released, while waiting for arguments: nothing would end it
-        waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
-        waiter.left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in deps], waiter)
+        object_ids = [object_id for _, object_id in deps]
+        register_again = partial(self._register, creation, register, deps, wait, answer)
+        waiter = CreationWaiter(0, register_again)
+        waiter.left, failed = self._objects.add_waiter_to_all(object_ids, waiter)
         if waiter.left:
-            self.waiting[actor_id] = [object_id for _, object_id in deps]
+            self.waiting[actor_id] = object_ids
             return
         if failed is not None:
             if wait:  # The caller raises it.
@@ -186,7 +189,10 @@ class ActorCreator:
             self._actors.mark_dead(actor_id, failed.value)
             answer.give(None)
             return
-        self._objects.uses.on_seen(object_id for _, object_id in deps)
+        self._objects.uses.on_seen(object_ids)
+        if self._runtime.escapes is not None and not self._runtime.escapes.before_use(object_ids, register_again):
+            self.waiting[actor_id] = object_ids
+            return
         inline: list[bytes] = []
         packed: list[Dependency] = []
         for position, object_id in deps:

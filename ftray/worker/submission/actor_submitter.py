@@ -349,7 +349,7 @@ class ActorSubmitter:
                     calls.done(task.task_id, TAKEN)
                     self._tasks.fail_for_argument(task, failed)
                     continue
-                if resolver.has_lost_argument(task):  # an argument was lost and is being reconstructed
+                if resolver.must_wait(task):
                     calls.done(task.task_id, TAKEN)
                     if resolver.wait(task, self._on_resolved):
                         calls.requeue(task)

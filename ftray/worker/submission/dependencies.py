@@ -6,6 +6,7 @@ Role: shell, under the runtime's lock. An argument that was ready may be lost ag
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ftray.lineage.reconstruction import Reconstruction
@@ -94,7 +95,10 @@ class DependencyResolver:
         if self._reconstruction.stranded:
             self._recovery.on_arguments_needed(task)
         waiter = DependencyWaiter(self, task, on_resolved)
-        task.deps_left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in task.deps], waiter)
+        object_ids = [object_id for _, object_id in task.deps]
+        task.deps_left, failed = self._objects.add_waiter_to_all(object_ids, waiter)
+        if self._uses.unheld and not task.deps_left and failed is None:
+            self._wait_for_records(waiter, object_ids)
         if task.deps_left:
             self._tasks.table.move(task, WAITING)
             if task.deps_left > BARRIER_ARGUMENTS:
@@ -106,6 +110,12 @@ class DependencyResolver:
         else:
             self.on_ready(task, False)
         return failed is None
+
+    def _wait_for_records(self, waiter: DependencyWaiter, object_ids: list[bytes]) -> None:
+        """Counts the records that delay the use of ready arguments as one pending dependency."""
+        escapes = self._runtime.escapes
+        if escapes is not None and not escapes.before_use(object_ids, partial(waiter.ready, b"", Entry(None, ""))):
+            waiter.task.deps_left = 1
 
     def _tell_first(self, barrier: DependencyWaiter) -> None:
         """The order must know that a barrier keeps an object before its other readers are ready."""
@@ -163,6 +173,19 @@ class DependencyResolver:
             self._recovery.on_arguments_needed(task)
         entries = self.entries
         return any(entries[object_id].state is PENDING for _, object_id in task.deps)
+
+    def must_wait(self, task: TaskRecord) -> bool:
+        """Whether a task that is about to be pushed has to `wait` again: for a lost argument, or until this owner's
+        successor would know that the arguments were used."""
+        if self.has_lost_argument(task):
+            return True
+        escapes = self._runtime.escapes
+        if escapes is None or not escapes.recorded:
+            return False
+        if escapes.delays_use(object_id for _, object_id in task.deps):
+            return True
+        self._uses.on_sent(task)
+        return bool(self._uses.unheld) and escapes.delays_use(object_id for _, object_id in task.deps)
 
     def frame(self, task: TaskRecord) -> bytes:
         """The push frame of a task whose dependencies are ready. Small values are inlined."""

@@ -44,6 +44,9 @@ from ftray.worker.submission.task_log import TaskLog
 INDEX0 = RETURN_INDEX[0]
 AWAITS_NODE = "has returned other values than before, and waits for the unreachable node that has the first ones"
 
+RECORDED_DIGESTS_MAX = 1024
+"""Each of a task's first yielded returns renews its record for a successor. A record has all digests so far."""
+
 
 class CheckpointedTasks(Protocol):
     """What the task manager tells the checkpoints of a job (`checkpoints/calls.py`)."""
@@ -179,6 +182,13 @@ class TaskManager:
             delivered.rewind(message.index)
         if message.index not in delivered.digests:
             delivered.add(message, payload, 0)
+            if self._runtime.escapes is not None and message.index < RECORDED_DIGESTS_MAX:
+                self._runtime.escapes.on_task_changed(task.task_id)
+
+    def delivered_digests(self, task_id: bytes) -> Digests:
+        """The digests of the returns that an unfinished task has yielded."""
+        delivered = self._delivered.get(task_id)
+        return {} if delivered is None or delivered.has_samples else delivered.digests
 
     def _is_compared(self, task: TaskRecord) -> bool:
         return bool(self._runtime.config.compare_attempts) and (task.has_node_retry or task.retries_left != 0)

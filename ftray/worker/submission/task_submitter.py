@@ -297,7 +297,7 @@ class TaskSubmitter:
             batch = pushes[:]
             pushes.clear()
             for lease, task in batch:
-                if may_lose_objects and task.deps and not task.cancelled and self._resolver.has_lost_argument(task):
+                if may_lose_objects and task.deps and not task.cancelled and self._resolver.must_wait(task):
                     self._take_back(lease, task)
                     continue
                 if lease.ends_ms is not None and self._moves_if_late(lease, task):
@@ -339,7 +339,7 @@ class TaskSubmitter:
         return True
 
     def _take_back(self, lease: Lease, task: TaskRecord) -> None:
-        """Takes a task back until its arguments are reconstructed."""
+        """Takes a task back until its arguments can be used."""
         dispatcher = self.dispatcher
         make_senior(task)
         if dispatcher.take_back(lease, task) and not self.waits(task):

@@ -40,7 +40,7 @@ def wait_for_run(runs, number):
     wait_until(lambda: len(runs.read_text()) == number, TIMEOUT_S, f"run {number} starts")
 
 
-@ftray.remote(num_cpus=0, num_returns=4, accept_differences=True)
+@ftray.remote(num_cpus=0, num_returns=4)
 def parts(runs):
     """Each result says which run has made it."""
     return [(count_run(runs), bytes(LARGE))] * 4
@@ -86,9 +86,10 @@ def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(
     fence(cluster, host)
 
     def submit(_):
-        kept, freed, *_ = parts.options(resources={"near": 1}).remote(runs)
+        kept, freed, *_ = parts.options(resources={"near": 1}, accept_differences=True).remote(runs)
         lost = same.options(resources={"reader": 1}).remote(freed)
         ftray.wait([lost], fetch_local=False)
+        get(kept)  # Otherwise all parts would be replaced together.
         return kept, lost
 
     kept, lost = get(maker.run.remote(submit))
@@ -103,7 +104,8 @@ def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(
 
 def fan_out(maker, runs):
     """Finished results on the node `near`, whose inputs come from one task and are freed."""
-    refs = [same.options(resources={"near": 1}, accept_differences=True).remote(x) for x in parts.remote(runs)]
+    pieces = parts.options(accept_differences=True).remote(runs)  # Otherwise they would wait for a suspect node.
+    refs = [same.options(resources={"near": 1}, accept_differences=True).remote(x) for x in pieces]
     return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
 
 
