@@ -487,6 +487,7 @@ class TaskManager:
     def pause_for(self, task: TaskRecord, pause_ms: float, reason: str, requeue: Callable[[TaskRecord], None]) -> None:
         """Pauses a task, and passes it to `requeue` after that time, unless it has ended or run meanwhile."""
         self.table.park(task, PAUSED, reason)
+        self._backpressure.on_ended(task)  # Other tasks would be held back for its sake.
         # The timer has only the id, so that it does not keep the arguments of a cancelled task.
         self._runtime.reactor.call_later(pause_ms, partial(self._end_pause, task.task_id, task.attempt, requeue))
 

@@ -151,3 +151,19 @@ def test_a_successor_takes_over_a_waiting_retry(cluster, tmp_path):
     time.sleep(1)
     cluster.process(*ftray.get(owner.where.remote())).send_signal(signal.SIGKILL)
     assert_delays(ftray.get(ref, timeout=30)[1:], 4)
+
+
+@simulated(nodes=0, driver_cpus=2, store_bytes=16 * 200_000)
+def test_waiting_producers_hold_back_no_others(cluster):
+    @ftray.remote(retry_exceptions=True, retry_delay_s=20)
+    def make(fails):
+        if fails and not ftray.get_runtime_context().get_attempt_number():
+            raise ConnectionError
+        return bytes(200_000)
+
+    use = ftray.remote(lambda block: time.sleep(0.02))
+    kept = [make.remote(False) for _ in range(14)]  # The store stays under pressure.
+    ftray.wait(kept, num_returns=len(kept))
+    refs = [use.remote(make.remote(number % 2)) for number in range(40)]
+    ftray.get(refs[::2], timeout=1.5)
+    ftray.get(refs)
