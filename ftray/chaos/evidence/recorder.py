@@ -128,6 +128,8 @@ class Recorder(TaskObserver):
 
     def on_task_submitted(self, task: TaskRecord) -> None:
         self.add("task", self._name_of(task))
+        if task.options.copies > 1:
+            self.add("copied", callee=self._name_of(task))
         if task.options.accept_differences:
             self.add("sampler", callee=self._name_of(task))
 

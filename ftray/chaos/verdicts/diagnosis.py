@@ -20,10 +20,6 @@ from ftray.chaos.verdicts.facts import Facts
 IDEMPOTENT = "make its write idempotent (write under a key or file name of the call, and replace instead of appending)"
 FROM_DURABLE = "calls take effect once only between durable actors: make the callee durable, or its method idempotent"
 KEYED = "pass a key that is the same in every attempt, with method.options(idempotency_key=...)"
-DETERMINISTIC = (
-    "make the function deterministic (pass a seed, sort sets), or keep its result with copies=2 or checkpoint=True; if "
-    "any of its values will do, give it accept_differences=True"
-)
 NAMES_MAX = 3
 _REPLAY = re.compile(r"the replay of (\S+)\.\w+(?:, call \d+ after| left another value)")
 """Matches the finding of `repeats.py`, and the runtime's error for a replay with another result."""
@@ -153,7 +149,17 @@ def _of_differences(name: str, facts: Facts) -> str:
     cause = f"attempts of {name} differ: it returned another value when it ran again"
     if facts.of("sampler", name):
         return f"{cause}, and has accept_differences=True: remove that option, or make it deterministic (pass a seed)"
-    return f"{cause}, so {DETERMINISTIC}"
+    return f"{cause}, so {remedy_for_differences([name], facts)}"
+
+
+def remedy_for_differences(names: Sequence[str], facts: Facts) -> str:
+    """Advice for functions whose attempts differ. It offers no way to keep results that are kept already."""
+    remedy = "make the function deterministic (pass a seed, sort sets)"
+    if not all(facts.of("checkpointed", name) for name in names):
+        copies = "more copies" if all(facts.of("copied", name) for name in names) else "copies=2"
+        stored = "checkpoint=True" if facts.of("resumable") else "a checkpoint, which needs a checkpoint_dir"
+        remedy += f", or keep its result with {copies} or {stored}"
+    return f"{remedy}; if any of its values will do, give it accept_differences=True"
 
 
 def diagnose(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis:

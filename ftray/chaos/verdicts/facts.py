@@ -33,6 +33,7 @@ Kind = Literal[
     "session",
     "resumable",
     "checkpointed",
+    "copied",
     "sampler",
     "returns",
     "compared",
@@ -63,7 +64,7 @@ Kind = Literal[
 | unwatched | was submitted by a process that the harness does not follow | |
 | session | is the driver, and has called `init` | the job's id, a space and the namespace |
 | resumable | is the driver, and has a checkpoint directory | |
-| checkpointed, sampler | has `checkpoint=True`, or `accept_differences=True` | |
+| checkpointed, copied, sampler | has `checkpoint=True`, several `copies`, or `accept_differences=True` | |
 | returns | is a task that has returned or yielded a value | |
 | compared, differs | has returned the same value in two attempts of a call, or different values | |
 | logs, replayed | is an actor with `checkpoint_every`, or has replayed a call | |

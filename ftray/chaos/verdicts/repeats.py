@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from ftray.chaos.verdicts.diagnosis import DETERMINISTIC, Finding, listed
+from ftray.chaos.verdicts.diagnosis import Finding, listed, remedy_for_differences
 from ftray.chaos.verdicts.facts import Fact, Facts
 
 KEPT_MAX = 100_000
@@ -112,10 +112,12 @@ def divergence(facts: Iterable[Fact]) -> Finding | None:
 def remarks(program: Facts, trials: Facts) -> Iterator[str]:
     """Sentences for a verdict that has not failed. `trials` has the comparisons of the runs under faults."""
     if names := [name for name in trials.callees("differs") if not program.of("sampler", name)]:
-        yield (
-            f"Attempts of {listed(names, NAMES_MAX)} returned different values, which changed no compared result. If "
-            f"a lost result must come back the same, {DETERMINISTIC}"
-        )
+        found = f"Attempts of {listed(names, NAMES_MAX)} returned different values, which changed no compared result"
+        if unstored := [name for name in names if not program.of("checkpointed", name)]:
+            result = "result" if unstored == names else f"result of {listed(unstored, NAMES_MAX)}"
+            yield f"{found}. If a lost {result} must come back the same, {remedy_for_differences(unstored, program)}"
+        else:
+            yield f"{found}. Checkpoints keep the values that were delivered"
     if names := [name for name in trials.callees("replayed") if not trials.of("uncompared", name)]:
         yield f"Replays restored the state of {listed(names, NAMES_MAX)}"
 

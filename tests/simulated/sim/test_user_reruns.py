@@ -55,6 +55,11 @@ def test_keyed_calls_hold_although_the_restarted_driver_starts_with_other_output
         assert words in result.report.headline
 
 
+def test_the_driver_is_restarted_although_another_fault_strikes_its_only_call_first() -> None:
+    program = "import ftray\nftray.init(checkpoint_dir='saved')\nprint(ftray.get(ftray.remote(lambda: 7).remote()))"
+    assert "killed and restarted in 1 run" in simulate(program, seed=4).report.headline
+
+
 @pytest.mark.long
 def test_random_keys_differ_after_a_restart() -> None:
     assert "the same idempotency keys to Total.add" in simulate(DETACHED_TOTAL, "random", seed=0).failures[0].remedy

@@ -162,6 +162,11 @@ def test_attempts_that_differ_are_named_and_blamed_only_for_a_wrong_result() -> 
     assert (judge.check().verdict, judge.check().details) == ("held", [])
     assert "Attempts of f returned different values" in judge.remarks()[-1]
     assert "attempts of f differ" in judge.diagnose(LESS, [RETRY]).remedy
+    judge.facts.add([Fact("resumable")])
+    for kind, option in (("copied", "copies=2"), ("checkpointed", "checkpoint=True")):
+        assert option in judge.remarks()[-1]
+        judge.facts.add([Fact(kind, "f")])
+        assert option not in judge.remarks()[-1] + judge.diagnose(LESS, [RETRY]).remedy
     judge.facts.add([Fact("sampler", "f")])
     assert "Attempts" not in judge.remarks()[-1]
 

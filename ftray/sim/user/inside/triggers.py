@@ -70,6 +70,21 @@ class _Fired:
         return msgspec.structs.replace(self.hit, callees=tuple(dict.fromkeys([*callees, *more])))
 
 
+def _due(fault: Trigger, call: Call, moment: Moment) -> Trigger | None:
+    """Returns the fault as it fires at this moment of its call, or None if it goes on waiting.
+
+    A seed has only one restart of the driver. So that fires in any attempt, and at the latest before the call replies,
+    since the reply may end the program.
+    """
+    if fault.kind == Kind.KILL_DRIVER:
+        fault = replace(fault, again=call.runs > 1)
+        if moment == "ran":
+            return replace(fault, moment="ran", step=0)
+    step = {"write": call.writes, "yield": call.yields}.get(moment, 0)
+    awaited = "start" if fault.moment == "during" else fault.moment
+    return fault if (awaited, fault.step, fault.again) == (moment, step, call.runs > 1) else None
+
+
 class FaultTriggers:
     def __init__(
         self,
@@ -111,10 +126,9 @@ class FaultTriggers:
         assert process is not None
         if moment == "start":
             self._on_start(call, process)
-        step = {"write": call.writes, "yield": call.yields}.get(moment, 0)
-        for fault in [x for x in self._waiting if (x.name, x.call, x.again) == (call.name, call.number, call.runs > 1)]:
-            if fault.step == step and moment == ("start" if fault.moment == "during" else fault.moment):
-                self._waiting.remove(fault)
+        for planned in [each for each in self._waiting if (each.name, each.call) == (call.name, call.number)]:
+            if (fault := _due(planned, call, moment)) is not None:
+                self._waiting.remove(planned)
                 self._sim.later(fault.delay_ms, partial(self._fire, fault, call, process, what))
                 if fault.moment not in ("during", "replied"):
                     sleep(fault.delay_ms / 1000.0)  # The fault comes before the thread's next step.
