@@ -75,12 +75,7 @@ def read_restart(core: Core, callback: Callable[[Restart | None], None]) -> None
 
 def free_actor_name(core: Core, namespace: str, name: str) -> None:
     """Ends the actor that an earlier start has left under a name that this start creates."""
-    if not _is_kept(core, namespace):
-        return
-    what = f"replacing actor {name!r}"
-    record = ask_gcs(core, what, core.gcs.named_actor, namespace, name)
-    if record is not None and _is_from_earlier_start(core, record):
-        ask_gcs(core, what, core.gcs.command, KillActor(record.actor_id, True, REPLACED))
+    if _free_name(core, "actor", core.gcs.named_actor, namespace, name):
         log.warning(
             "the restarted job creates the actor %r again, so the actor of its earlier start is ended, and its state "
             "is discarded. To continue with that actor, create it with get_if_exists=True",
@@ -90,17 +85,28 @@ def free_actor_name(core: Core, namespace: str, name: str) -> None:
 
 def free_group_name(core: Core, namespace: str, name: str) -> None:
     """Removes the placement group that an earlier start has left under a name that this start creates."""
-    if not _is_kept(core, namespace):
-        return
-    what = f"replacing placement group {name!r}"
-    record = ask_gcs(core, what, core.gcs.named_group, namespace, name)
-    if record is not None and _is_from_earlier_start(core, record):
-        ask_gcs(core, what, core.gcs.command, RemoveGroup(record.group_id, REPLACED))
+    if _free_name(core, "placement group", core.gcs.named_group, namespace, name):
         log.warning(
             "the restarted job creates the placement group %r again, so the group of its earlier start is removed "
             "with its actors. To continue with that group, look it up with get_placement_group",
             name,
         )
+
+
+def _free_name(core: Core, kind: str, look_up: Callable[..., None], namespace: str, name: str) -> bool:
+    """Ends what an earlier start has left under a name in the kept namespace. Returns whether there was anything."""
+    restart = restart_of(core)
+    if restart is None or namespace != restart.default_namespace:
+        return False
+    what = f"replacing {kind} {name!r}"
+    record = ask_gcs(core, what, look_up, namespace, name)
+    if record is None or not _is_from_earlier_start(core, record):
+        return False
+    if isinstance(record, ActorRecord):
+        ask_gcs(core, what, core.gcs.command, KillActor(record.actor_id, True, REPLACED))
+    else:
+        ask_gcs(core, what, core.gcs.command, RemoveGroup(record.group_id, REPLACED))
+    return True
 
 
 def warn_if_from_earlier_start(core: Core, actor: ActorRecord) -> None:
@@ -119,11 +125,6 @@ def warn_if_from_earlier_start(core: Core, actor: ActorRecord) -> None:
             "without lifetime='detached'",
             actor.name,
         )
-
-
-def _is_kept(core: Core, namespace: str) -> bool:
-    restart = restart_of(core)
-    return restart is not None and namespace == restart.default_namespace
 
 
 def _is_from_earlier_start(core: Core, record: ActorRecord | GroupRecord) -> bool:
