@@ -105,7 +105,8 @@ def _globals_of(name: str) -> dict[str, Any]:
 
 
 def _pickled_classes() -> list[Any]:
-    return list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)  # noqa: SLF001
+    """Iterating over the table itself would raise if another thread pickled a class meanwhile."""
+    return [ref() for ref in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.keyrefs()]  # noqa: SLF001
 
 
 def _sketch(kind: type) -> str:
