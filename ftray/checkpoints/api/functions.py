@@ -184,7 +184,8 @@ class Submitter:
                 shared[*self.variant, "code"] = self._hash_code(function)
             self._code = shared[*self.variant, "code"]
         if site is not None:
-            label = ascii((function.__module__, self._name)).encode() + (self._code.digest if self._code else b"")
+            line = getattr(getattr(function, "__code__", None), "co_firstlineno", 0)  # Lambdas share their name.
+            label = ascii((function.__module__, self._name, line)).encode() + (self._code.digest if self._code else b"")
             self._source = source_of(label, site, job.driver)
         versioned = self._marked and self._version is not None
         reports = system.owns_interpreter and not versioned

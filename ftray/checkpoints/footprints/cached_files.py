@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import gc
 import sys
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from ftray import system
 from ftray.checkpoints.footprints.file_events import Origin
 from ftray.checkpoints.footprints.paths import Roots, is_users_module
 from ftray.checkpoints.footprints.records import File, Footprint
@@ -63,10 +63,11 @@ class _Reads:
     """The reads from one stack during the running task."""
 
     files: TaskFiles
-    holders: list[_Holder]
     statement: Place | None
     """The module's statement, if they are part of an import."""
     paths: set[bytes] = field(default_factory=set)
+    holders: list[_Holder] = field(default_factory=list)
+    """As they were at the first read."""
 
 
 class CachedFiles:
@@ -75,6 +76,7 @@ class CachedFiles:
         self._reads: dict[tuple[Stack, bool], _Reads] = {}
         self._trials: Counter[Stack] = Counter()
         self._written: set[bytes] = set()
+        self._incomplete: set[Cache] = set()
         self.caches: dict[Cache, dict[File, None]] = {}
 
     def examines(self, origin: Origin) -> bool:
@@ -87,8 +89,9 @@ class CachedFiles:
         writes = access.use in (Use.WRITE, Use.APPEND)
         if reads is None:
             statement = _place_of(origin.frames[-1]) if origin.is_import else None
-            holders = [] if writes else _holders(origin, function)
-            reads = self._reads[stack, is_argument] = _Reads(TaskFiles(self._roots, time.time()), holders, statement)
+            reads = self._reads[stack, is_argument] = _Reads(TaskFiles(self._roots, system.wall_time()), statement)
+        if not writes and not reads.holders:  # A library's loader may write a lock file before it reads.
+            reads.holders = _holders(origin, function)
         if len(reads.paths) <= CACHED_MAX:
             reads.paths.add(access.path)
             reads.files.add(access)
@@ -106,6 +109,8 @@ class CachedFiles:
                 files = self.caches.setdefault(cache, {})
                 if len(files) <= CACHED_MAX:
                     files.update((x, None) for x in reads.files.take(()).files if x.name not in self._written)
+                if max(len(files), len(reads.paths)) > CACHED_MAX:
+                    self._incomplete.add(cache)
                 self._trials[stack] = 0 if len(files) <= CACHED_MAX else TRIALS_MAX
             elif has_ended:
                 self._trials[stack] += 1
@@ -121,7 +126,7 @@ class CachedFiles:
     def footprints(self, is_reached: Callable[[Cache], bool]) -> Iterable[Footprint]:
         for cache, files in list(self.caches.items()):
             if files and is_reached(cache):
-                yield Footprint(tuple(files), caveats=(TOO_MANY_CACHED,) if len(files) > CACHED_MAX else ())
+                yield Footprint(tuple(files), caveats=(TOO_MANY_CACHED,) if cache in self._incomplete else ())
 
 
 def _stack_of(origin: Origin) -> Stack:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
@@ -20,8 +19,10 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_digest
 
+from ftray import system
 from ftray.checkpoints.footprints.paths import Roots, is_bookkeeping
 from ftray.checkpoints.footprints.records import File, Kind, Status
+from ftray.checkpoints.footprints.sqlite_logs import log_of, merged_pages, read_commits
 
 HASHED_BYTES_MAX = 1 << 30
 """What one task hashes of large files. Further ones count by size, modification time and samples."""
@@ -38,10 +39,6 @@ COARSE_TICK_NS = 2_000_000_000
 
 _STAMP = Struct("<QQqq")
 _FLOCK = Struct("hhqqi4x")
-_LOG_HEADER = Struct(">8xI4x8s8x")
-"""SQLite's write-ahead log begins with its page size and its salts."""
-_LOG_FRAME = Struct(">II8s8x")
-"""Before each page in that log: its number, the database's size in pages if it ends a transaction, and the salts."""
 
 
 class TooLargeError(OSError):
@@ -72,7 +69,7 @@ def stamp_of(found: os.stat_result) -> int:
 
 def state_of(path: bytes, kind: Kind = Kind.INPUT) -> State | None:
     """None if there is neither a regular file nor a folder."""
-    now_ns = time.time_ns()
+    now_ns = int(system.wall_time() * 1e9)
     try:
         found = os.stat(path)
     except OSError:
@@ -82,7 +79,7 @@ def state_of(path: bytes, kind: Kind = Kind.INPUT) -> State | None:
         return None
     is_settled = now_ns - found.st_ctime_ns > (TICK_NS if found.st_ctime_ns % 10**9 else COARSE_TICK_NS)
     state = State(stamp_of(found), found.st_size, found.st_mtime_ns, found.st_ctime_ns, is_folder, is_settled)
-    if kind is Kind.DATABASE and (log := state_of(_log_of(path))) is not None and log.size:
+    if kind is Kind.DATABASE and (log := state_of(log_of(path))) is not None and log.size:
         return joined([state, log])
     return state
 
@@ -145,8 +142,8 @@ def _hash(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
             for index in range(SAMPLES + 1):
                 digest.update(os.pread(descriptor, SAMPLE_BYTES, max(0, state.size - SAMPLE_BYTES) * index // SAMPLES))
             return SAMPLED + digest.digest()
-        has_log = kind is Kind.DATABASE and os.path.isfile(_log_of(path))
-        for chunk in _committed_pages(descriptor, _log_of(path)) if has_log else _chunks(descriptor, state.size):
+        has_log = kind is Kind.DATABASE and os.path.isfile(log_of(path))
+        for chunk in _chunks_with_log(descriptor, log_of(path)) if has_log else _chunks(descriptor, state.size):
             digest.update(chunk)
     return digest.digest()
 
@@ -159,37 +156,12 @@ def _chunks(descriptor: int, size: int) -> Iterator[bytes]:
         yield os.pread(descriptor, min(CHUNK_BYTES, size - offset), offset)
 
 
-def _log_of(database: bytes) -> bytes:
-    return os.path.realpath(database) + b"-wal"
-
-
-def _committed_pages(database: int, log_path: bytes) -> Iterator[bytes]:
-    """What an SQLite file will contain once its write-ahead log has been copied into it, as any reader may do."""
+def _chunks_with_log(database: int, log_path: bytes) -> Iterator[bytes]:
     with _opened(log_path) as log:
-        page_bytes, salts = _LOG_HEADER.unpack(os.pread(log, _LOG_HEADER.size, 0).ljust(_LOG_HEADER.size, b"\0"))
-        frame_bytes = _LOG_FRAME.size + page_bytes
-        committed: dict[int, int] = {}
-        uncommitted: dict[int, int] = {}
-        page_count = 0
-        for offset in range(_LOG_HEADER.size, os.fstat(log).st_size - frame_bytes + 1, frame_bytes):
-            header = os.pread(log, _LOG_FRAME.size, offset).ljust(_LOG_FRAME.size, b"\0")
-            page, pages_after, frame_salts = _LOG_FRAME.unpack(header)
-            if not page or frame_salts != salts:  # The rest is from before the log was restarted.
-                break
-            uncommitted[page] = offset + _LOG_FRAME.size
-            if pages_after:
-                committed |= uncommitted
-                uncommitted.clear()
-                page_count = pages_after
-        size = os.fstat(database).st_size
-        if not committed or not page_bytes:
-            yield from _chunks(database, size)
-            return
-        for page in range(1, min(page_count, size // page_bytes + len(committed)) + 1):
-            if page in committed:
-                yield os.pread(log, page_bytes, committed[page])
-            else:
-                yield os.pread(database, page_bytes, (page - 1) * page_bytes)
+        if (commits := read_commits(log)) is None:
+            yield from _chunks(database, os.fstat(database).st_size)
+        else:
+            yield from merged_pages(database, log, commits)
 
 
 # --- folders ----------------------------------------------------------------------------------------------------------

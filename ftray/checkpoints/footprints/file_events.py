@@ -5,6 +5,7 @@ to the handlers of the present session.
 
 pyarrow and polars open files in native code, without events. They pass each path through `os.path.expanduser` first,
 so that function is wrapped. So is `os.path.realpath`, because a link that a task has resolved may be changed later.
+`descriptors.py` wraps `os.open`, for its `dir_fd`.
 
 Rejected: replacing `open` (preloaded libraries hold the original); reading /proc/self/fd (it misses short reads).
 """
@@ -21,6 +22,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from ftray.checkpoints.footprints.descriptors import WRAPPED_OPEN_CODE, OpenFolders, may_pass_opener, wrap_open
 from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_command
 from ftray.checkpoints.footprints.records import FILES_MAX, Kind
 from ftray.checkpoints.footprints.task_files import Access, Use
@@ -55,7 +57,11 @@ class Origin(NamedTuple):
 def _hook(event: str, arguments: tuple[Any, ...]) -> None:
     if event in _handlers:
         try:
-            if (origin := _origin(sys._getframe(1))) is not None:
+            frame = sys._getframe(1)
+            if frame.f_code is WRAPPED_OPEN_CODE:
+                arguments = (*arguments, frame.f_locals["dir_fd"])
+                frame = sys._getframe(2)
+            if (origin := _origin(frame)) is not None:
                 _handlers[event](origin, *arguments)
         except (OSError, ValueError, TypeError, LookupError, AttributeError, RuntimeError):
             pass  # The operation itself reports an invalid path.
@@ -83,6 +89,7 @@ def _install() -> None:
 
     os.path.expanduser = watched_expanduser
     os.path.realpath = watched_realpath
+    wrap_open()
     sys.addaudithook(_hook)
 
 
@@ -127,6 +134,7 @@ class FileEvents:
         """The parts of the running task's glob patterns. A glob lists its folders lazily, so all of them apply."""
         self._links: dict[bytes, bytes] = {}
         """The paths with symbolic links that the running task has resolved, by their targets."""
+        self._folders = OpenFolders()
         _install()
         _handlers.update(
             {
@@ -137,7 +145,7 @@ class FileEvents:
                 "pathlib.Path.glob": self._on_path_glob,
                 "pathlib.Path.rglob": lambda origin, folder, text: self._on_path_glob(origin, folder, f"**/{text}"),
                 "os.mkdir": self._on_mkdir,
-                "os.rename": lambda origin, source, target, *folders: self._emit(origin, target, Use.WRITE),
+                "os.rename": self._on_rename,
                 "sqlite3.connect": self._on_database,
                 "subprocess.Popen": lambda origin, program, words, folder, env: self._on_command(origin, words, folder),
                 "os.system": self._on_command,
@@ -152,11 +160,12 @@ class FileEvents:
     def on_task_ended(self) -> None:
         self.patterns.clear()
         self._links.clear()
+        self._folders.clear()
 
     def _emit(
         self, origin: Origin, given: Any, use: Use, kind: Kind = Kind.INPUT, patterns: tuple[str, ...] = ()
     ) -> None:
-        if isinstance(given, int) or not self._is_wanted(origin):
+        if not self._is_wanted(origin):
             return
         spelled = os.fsencode(given)
         path = os.path.realpath(spelled) if b"/../" in spelled else os.path.abspath(spelled)
@@ -182,18 +191,32 @@ class FileEvents:
             if not self._roots.is_ignored(os.path.abspath(link), by_library=False):
                 self._links[os.fsencode(resolved)] = link
 
-    def _on_open(self, origin: Origin, path: Any, mode: str | None, flags: int) -> None:
-        if flags & os.O_APPEND:
-            self._emit(origin, path, Use.APPEND)
-        elif flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL):
-            if not ("tempfile" in origin.modules and os.path.isdir(path)):  # Its opener chooses a name in that folder.
-                self._emit(origin, path, Use.WRITE)
-        elif mode is not None or os.path.isfile(path):  # The event of `os.open` lacks the folder of a `dir_fd`.
+    def _on_open(self, origin: Origin, name: Any, mode: str | None, flags: int, dir_fd: int | None = -1) -> None:
+        """`mode` is None for `os.open`. Only the wrapper of that function gives a `dir_fd`."""
+        if isinstance(name, int):
+            return
+        path = self._folders.path_of(name, dir_fd)
+        guesses = self._folders.guesses(path) if mode is None and dir_fd == -1 else []
+        for guess in guesses:
+            self._emit(origin, guess, Use.NAME)
+        if flags & (os.O_APPEND | os.O_WRONLY | os.O_TRUNC | os.O_EXCL):
+            if "tempfile" in origin.modules and os.path.isdir(path):  # Its opener chooses a name in that folder.
+                return
+            if guesses or (mode is not None and origin.frames and may_pass_opener(origin.frames[0])):
+                self._emit(origin, path, Use.NAME)  # The file that is written may be in another folder.
+            else:
+                self._emit(origin, path, Use.APPEND if flags & os.O_APPEND else Use.WRITE)
+        elif mode is None and os.path.isdir(path):
+            self._folders.add(path)
+        else:
             self._emit(origin, path, Use.NAME if flags & (os.O_RDWR | os.O_CREAT) else Use.READ)
 
-    def _on_mkdir(self, origin: Origin, path: Any, *details: Any) -> None:
-        if self._is_wanted(origin) and not os.path.exists(path):
+    def _on_mkdir(self, origin: Origin, name: Any, mode: int, dir_fd: int) -> None:
+        if self._is_wanted(origin) and not os.path.exists(path := self._folders.path_of(name, dir_fd)):
             self._emit(origin, path, Use.WRITE)
+
+    def _on_rename(self, origin: Origin, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
+        self._emit(origin, self._folders.path_of(target, target_fd), Use.WRITE)
 
     def _on_glob(self, pattern: str) -> None:
         *folders, last = (pattern if pattern.isprintable() else "*").rstrip("/").split("/")
@@ -208,6 +231,10 @@ class FileEvents:
             self._emit(origin, start, Use.READ)
 
     def _on_listing(self, origin: Origin, path: Any) -> None:
+        if isinstance(path, int):
+            if "shutil" in origin.modules:  # `rmtree` lists a folder only to delete it.
+                return
+            path = self._folders.folder_of(path)
         is_filtered = len(self.patterns) <= PATTERNS_MAX and _is_in_glob(sys._getframe())
         self._emit(origin, path or ".", Use.READ, Kind.LISTING, tuple(sorted(self.patterns)) if is_filtered else ())
 

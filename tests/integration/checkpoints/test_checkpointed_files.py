@@ -41,7 +41,8 @@ def calls_of(names):
 
 
 TOP = """
-    import concurrent.futures, glob, subprocess, tomllib, tools
+    import concurrent.futures, functools, glob, subprocess, tomllib, tools
+    from os import open as os_open
     from pathlib import Path
     LOADED = {}
     def once(name):
@@ -54,6 +55,11 @@ TOP = """
     stored = subtask.options(checkpoint=True)
     def in_thread(function, *arguments):
         with concurrent.futures.ThreadPoolExecutor() as pool: return pool.submit(function, *arguments).result()
+    def open_in(folder, name, mode="r", opener=None):
+        return open(name, mode, opener=functools.partial(opener or os.open, dir_fd=os.open(folder, os.O_RDONLY)))
+    def copied(name):
+        with open_in("shell", name, "w") as copy: print(number := tools.read(name), file=copy)
+        return number
 """
 MODULES = {
     "settings.py": "import configparser\nPARSER = configparser.ConfigParser()\nPARSER.read('settings.ini')",
@@ -63,6 +69,8 @@ MODULES = {
         def read(name): return int(pathlib.Path(name).read_text())
         @functools.cache
         def cached(): return read("cached.json")
+        @functools.cache
+        def locked(): return int(list(map(open, ["lock", "locked.txt"], "wr"))[1].read())
         class Engine:
             def __init__(self): self.templates = {}
             def render(self, name):
@@ -86,6 +94,12 @@ WAYS = {
     "recursive": ("len(list(Path('tree').rglob('*.dat')))", "tree/<N>/x.dat", ""),
     "late_folder": ("1 + len(list(Path('late2').glob('*.dat')))", "late<N>/x.dat", ""),
     "listed": ("len(os.listdir('listed'))", "listed/<N>", ""),
+    "listed_by_descriptor": ("len(list(os.scandir(os.open('scanned', os.O_RDONLY))))", "scanned/<N>", ""),
+    "walked": ("sum(len(each[2]) for each in os.fwalk('walked'))", "walked/below/<N>", ""),
+    "opener": ("int(open_in('opened', 'x').read())", "opened/x", "<N>"),
+    "imported_opener": ("int(open_in('opened', 'y', opener=os_open).read())", "opened/y", "<N>"),
+    "cached_after_a_write": ("tools.locked()", "locked.txt", "<N>"),
+    "written_elsewhere": ("copied('copied.txt')", "copied.txt", "<N>"),
     "script": ("int(subprocess.check_output(['sh', 'script.sh']))", "script.sh", "echo <N>"),
     "shell": ("int(subprocess.check_output('cat <x|cat', shell=True, cwd='shell'))", "shell/x", "<N>"),
     "optional": ("tools.optional()", "optional<N>.txt", "<N>"),

@@ -58,9 +58,9 @@ NOT_SIMULATED = {
     ),
     "the evidence of checkpoints, which is about real files and a real interpreter": (
         "checkpoints/evidence.py", "checkpoints/packages.py", "checkpoints/sources.py", "checkpoints/watching.py",
-        "checkpoints/footprints/cached_files.py", "checkpoints/footprints/contents.py",
+        "checkpoints/footprints/descriptors.py", "checkpoints/footprints/contents.py",
         "checkpoints/footprints/file_events.py", "checkpoints/footprints/paths.py",
-        "checkpoints/footprints/task_files.py",
+        "checkpoints/footprints/sqlite_logs.py", "checkpoints/footprints/task_files.py",
     ),
     "preloading, which forks real interpreters": (
         "raylet/workers/library_server.py", "raylet/workers/library_servers.py", "raylet/leasing/preloading.py",
