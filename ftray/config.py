@@ -51,6 +51,7 @@ _SWITCHES = (
     "warn_of_repeated_calls",
     "wait_for_devices",
     "watch_checkpoint_files",
+    "record_checkpoint_runs",
 )
 _MAY_BE_UNLIMITED = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
@@ -242,6 +243,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a notebook's workers are not replaced when a module is edited."""
     watch_checkpoint_files: int = 1
     """0: the files that checkpointed tasks use are neither recorded nor checked, so an edit reruns nothing."""
+    record_checkpoint_runs: int = 1
+    """0: a job writes no `.run` file, so `ftray checkpoints prune` knows neither its code nor that it is running."""
     held_state_memory_bytes: int = 0
     """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
 

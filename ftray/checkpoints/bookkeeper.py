@@ -25,12 +25,12 @@ NOTICE_MS = 10_000.0
 
 
 class Bookkeeper:
-    def __init__(self, reactor: Reactor, service: CheckpointService) -> None:
+    def __init__(self, reactor: Reactor, service: CheckpointService, records_run: bool) -> None:
         self._reactor = reactor
         self._service = service
         self._ledger = ledger = Ledger()
         self._tally = Tally()
-        self.recorder = RunRecorder(service.store.directory) if system.owns_interpreter else None
+        self.recorder = RunRecorder(service.store.directory) if records_run and system.owns_interpreter else None
         self._profiles: dict[str, bytes] = {}
         self._noticed = False
         self._said = ""
@@ -47,8 +47,8 @@ class Bookkeeper:
             self._notices[operation](*arguments)
             reply(b"")
         elif operation == "profile":
-            if len(arguments) > 1 and self.recorder is not None:
-                self.recorder.add(*arguments[:2])
+            if len(arguments) >= 4 and self.recorder is not None:
+                self.recorder.add(*arguments[:4])
             self._find_profile(arguments[0], reply)
         elif operation == "commit_result":
             function, key, content, source = arguments

@@ -173,6 +173,8 @@ class Fingerprinter:
         """Whether the user's code uses the built-in `hash`, other than in a `__hash__` method."""
         self.parts: dict[str, bytes] = {}
         """The hashes of the variables that it uses, each before those that lead to it."""
+        self.bodies: dict[str, bytes] = {}
+        """The hashes of the bytecode of the user's functions that were met, by module and name."""
         self.roots: dict[tuple[str, ...], bool] = {}
         """What the value uses of imported modules, as references (`outline.py`), and whether it only calls each."""
 
@@ -298,6 +300,8 @@ class Fingerprinter:
                 parts.append(self._used(use, contents, "", f"the variable %r of {user}"))
         if not own:
             return parts
+        if user != "<lambda>":
+            self.bodies[f"{function.__module__}:{code.co_qualname}"] = summary.digest
         return parts + self._globals_of(function, summary, hidden)
 
     def _globals_of(self, function: FunctionType, summary: Summary, hidden: bool) -> list[bytes]:

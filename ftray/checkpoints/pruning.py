@@ -8,6 +8,8 @@ Rules
   delete spent runs. So an interruption loses nothing that is kept, and the next prune still finds the rest.
 - Nothing is changed while a job runs. A job of an earlier release records no run, so a function is also left alone if
   its logs change, and a value that no record names stays: its record may be on its way.
+- Silence does not prove that a job has ended, and a job may fail if a value that it holds is deleted. So only the user
+  can declare a silent job ended.
 - A function with a log that cannot be read completely is left alone.
 """
 
@@ -20,6 +22,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
 from xxhash import xxh3_128_digest
 
 from ftray import system
@@ -31,7 +34,7 @@ from ftray.checkpoints.formats import AUXILIARY_PREFIX, CONTENT_AT, FormatError,
 from ftray.checkpoints.log_index import WHOLE_BYTES_MAX
 from ftray.checkpoints.merging import Log
 from ftray.checkpoints.run_recorder import SILENCE_S, is_running
-from ftray.checkpoints.runs import Run, decode_run, find_obsolete, split_tags
+from ftray.checkpoints.runs import Run, decode_run, encode_run, find_obsolete, split_tags
 from ftray.checkpoints.spilling_map import SpillingMap
 from ftray.checkpoints.storage import Storage, shown
 from ftray.exceptions import CheckpointError
@@ -178,27 +181,31 @@ def _read_runs(storage: BoundedStorage, listing: Files) -> dict[str, Run]:
 
 
 def prune_checkpoints(
-    storage: Storage, dry_run: bool = False, confirm: Callable[[dict[str, Any]], None] = lambda answer: None
+    storage: Storage,
+    dry_run: bool = False,
+    confirm: Callable[[dict[str, Any]], None] = lambda answer: None,
+    assume_ended: bool = False,
 ) -> dict[str, Any]:
     """Returns what was removed, or with `dry_run` what would be. Unless that is nothing, `confirm` receives it first,
-    and may raise. Raises CheckpointError."""
+    and may raise. `assume_ended` says that the silent jobs have ended. Raises CheckpointError."""
     bounded = BoundedStorage(storage)
     listing = list_files(bounded)
     runs = _read_runs(bounded, listing)
-    running = [
-        f"{run.script} (process {run.driver.pid} on {run.driver.host})"
-        for run in runs.values()
-        if run.driver is not None and is_running(run)
-    ]
+    running, silent = _unended_jobs(runs)
     if running and not dry_run:
         raise CheckpointError(
             f"nothing was pruned, because {running[0]} is using {shown(storage)}. Try again when it has ended. A job "
             f"that was killed on another machine counts as running for {SILENCE_S / 60:.0f} more minutes"
         )
+    if silent and not dry_run and not assume_ended:
+        raise CheckpointError(
+            f"nothing was pruned, because {', '.join(silent)} may still use {shown(storage)}: no end is recorded, and "
+            "a silent job may only be frozen or cut off. If you know that none of them runs, add --assume-ended"
+        )
     obsolete = find_obsolete(runs)
     functions, problems = _plan(bounded, listing, obsolete.tags)
     answer = {"directory": shown(storage), **_totals(functions), "dry_run": dry_run}
-    answer.update(running=running, problems=problems)
+    answer.update(running=running, silent=silent, problems=problems)
     if dry_run:
         return answer
     if answer["results"]:
@@ -212,11 +219,24 @@ def prune_checkpoints(
                 f"pruning {shown(storage)} has stopped at {function.name}: {_problem(error)}. No result that is in use "
                 "was lost. Run the command again"
             ) from None
-    if not problems:
-        with suppress(OSError):
-            _list_if_idle(bounded, runs)
-            delete_files(bounded, obsolete.runs)
+    with suppress(OSError):
+        _list_if_idle(bounded, runs)
+        spent = [] if problems else obsolete.runs
+        killed = [name for name, run in runs.items() if run.driver is not None and name not in spent]
+        for name in killed:  # A later prune need not be told again, and may run on another machine.
+            bounded.write(formats.run_name(system.urandom(16)), (encode_run(replace(runs[name], driver=None)),))
+        delete_files(bounded, [*spent, *killed])
     return answer
+
+
+def _unended_jobs(runs: dict[str, Run]) -> tuple[list[str], list[str]]:
+    """Describes the jobs that are running, and those that have fallen silent."""
+    running: list[str] = []
+    silent: list[str] = []
+    for run in runs.values():
+        if run.driver is not None and (state := is_running(run)) is not False:
+            (running if state else silent).append(f"{run.script} (process {run.driver.pid} on {run.driver.host})")
+    return running, silent
 
 
 def _plan(storage: BoundedStorage, listing: Files, obsolete_tags: set[bytes]) -> tuple[list[_Function], list[str]]:

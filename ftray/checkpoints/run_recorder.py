@@ -6,44 +6,49 @@ is also its heartbeat. Only `close` waits for a write, and a failed one is not r
 
 from __future__ import annotations
 
+import ast
 import itertools
 import os
 import re
-import socket
 import sys
-import threading
-import time
+import warnings
+from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from xxhash import xxh3_128, xxh3_128_digest
 
+from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.directory import Directory
-from ftray.checkpoints.runs import Driver, Run, encode_run, ended_name
+from ftray.checkpoints.runs import Driver, Run, Variant, encode_run, ended_name
+from ftray.checkpoints.script_constants import constants_in
 from ftray.session import dir_lock
 from ftray.wire.text import shown
 from ftray.wire.threads import start_thread
 
 HEARTBEAT_S = 60.0
 SILENCE_S = 300.0
-"""A run on another machine counts as killed after so long without a heartbeat."""
+"""After so long without a heartbeat, the user may declare that a run on another machine has ended."""
 WRITE_PAUSE_S = 1.0
 CLOSE_TIMEOUT_S = 3.0
 _DEFINITION = re.compile(r"\bdef\s+(\w+)")
 _LINE_WITHOUT_CODE = re.compile(rb"^[ \t\r]*(#.*)?\n", re.MULTILINE)
 
+_Definitions = frozenset[tuple[str, bytes]]
+
 _sessions = itertools.count()
 """Each session of a process counts as a program of its own, since it may call other functions."""
 
 
-def is_running(run: Run) -> bool:
+def is_running(run: Run) -> bool | None:
+    """Returns None for a run on another machine that has fallen silent: it may be frozen, or cut off."""
     if (driver := run.driver) is None:
         return False
     if driver.pid_namespace == dir_lock.processes():
         return dir_lock.start_ticks(driver.pid) == driver.start_ticks
-    return time.time() - driver.heartbeat_s < SILENCE_S
+    return True if system.wall_time() - driver.heartbeat_s < SILENCE_S else None
 
 
 def _read(path: str) -> bytes:
@@ -67,9 +72,17 @@ def _hash_sources(script: str) -> bytes:
     return digest.digest()
 
 
-def _describe_run() -> Run:
+def _hash_constants(script: str) -> dict[str, bytes]:
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python has shown them when it compiled the script.
+            constants = constants_in(ast.parse(_read(script)))
+    except (SyntaxError, ValueError, RecursionError):
+        return {}
+    return {name: xxh3_128_digest(ascii(value).encode()) for name, value in constants.items()}
+
+
+def _describe_run(script: str) -> Run:
     folder = os.readlink("/proc/self/cwd")  # Unlike `getcwd`, this works in a deleted folder.
-    script = str(getattr(sys.modules.get("__main__"), "__file__", None) or "")
     command = [script, *sys.argv[1:], f"{folder}/"] if script else [*sys.orig_argv[1:], f"{folder}/"]
     if "FTRAY_JOB" in os.environ:  # Each submission has a working directory of its own.
         command = [word.replace(f"{folder}/", "") for word in command]
@@ -78,24 +91,29 @@ def _describe_run() -> Run:
         script=shown(os.path.basename(script)) or "python",
         sources=_hash_sources(script) if os.path.isabs(script) else b"",
         definitions=sorted(set(_DEFINITION.findall(_read(script).decode(errors="replace")))),
-        started_s=time.time(),
+        started_s=system.wall_time(),
     )
 
 
 class RunRecorder:
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
-        self._run = _describe_run()  # Later the files may be edited, or count as inputs of a task in local mode.
-        self._tags: set[tuple[str, bytes]] = set()
-        self._changed = threading.Event()
-        self._ended = threading.Event()
+        # Later the files may be edited, or count as inputs of a task in local mode.
+        script = str(getattr(sys.modules.get("__main__"), "__file__", None) or "")
+        self._run = _describe_run(script)
+        self._constants = _hash_constants(script)
+        self._tags: dict[tuple[str, _Definitions], set[bytes]] = defaultdict(set)
+        self._changed = system.Event()
+        self._ended = system.Event()
         self._is_finished = False
-        self._thread: threading.Thread | None = None
+        self._thread: system.Thread | None = None
 
-    def add(self, function: str, tag: bytes) -> None:
-        """Notes that the job calls this code. Call it under the runtime's lock."""
-        if (function, tag) not in self._tags:
-            self._tags.add((function, tag))
+    def add(self, function: str, tag: bytes, definitions: dict[str, bytes], variables: list[str]) -> None:
+        """Notes that the job calls this code, which reads `variables`. Call it under the runtime's lock."""
+        constants = {name: self._constants[name] for name in variables if name in self._constants}
+        tags = self._tags[function, frozenset((definitions | constants).items())]
+        if tag not in tags:
+            tags.add(tag)
             self._changed.set()
         if self._thread is None:
             with suppress(RuntimeError):
@@ -111,25 +129,28 @@ class RunRecorder:
     def _record(self) -> None:
         storage = self._directory.bounded
         run = self._run
-        name = formats.run_name(os.urandom(16))
-        pid = os.getpid()
+        name = formats.run_name(system.urandom(16))
+        pid = system.getpid()
+        driver = partial(Driver, system.hostname(), dir_lock.processes(), pid, dir_lock.start_ticks(pid))
         while not self._ended.is_set():
             self._changed.clear()
-            run.tags = self._by_function()
-            run.driver = Driver(socket.gethostname(), dir_lock.processes(), pid, dir_lock.start_ticks(pid), time.time())
+            run.variants = self._variants()
+            run.driver = driver(system.wall_time())
             with suppress(OSError):
                 storage.call(partial(storage.storage.write, name, (encode_run(run),)))
             if not self._ended.wait(WRITE_PAUSE_S):
                 self._changed.wait(HEARTBEAT_S)
-        run.tags = self._by_function()
+        run.variants = self._variants()
         run.driver = None
         run.is_finished = self._is_finished
         with suppress(OSError):
             storage.call(partial(storage.storage.write, ended_name(run), (encode_run(run),)))
             storage.call(partial(storage.storage.delete, name))
 
-    def _by_function(self) -> dict[str, list[bytes]]:
-        tags: dict[str, list[bytes]] = {}
-        for function, tag in sorted(self._tags.copy()):
-            tags.setdefault(function, []).append(tag)
-        return tags
+    def _variants(self) -> dict[str, list[Variant]]:
+        """Sorts everything, so that equal runs have equal files."""
+        rows = [(function, sorted(tags), sorted(parts)) for (function, parts), tags in self._tags.copy().items()]
+        variants: dict[str, list[Variant]] = {}
+        for function, tags, definitions in sorted(rows):
+            variants.setdefault(function, []).append(Variant(dict(definitions), tags))
+        return variants

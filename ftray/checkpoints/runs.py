@@ -7,7 +7,8 @@ A *program* is a command line, and an *edition* is the runs of a program with eq
 are that of the last finished run, and those that have run since.
 
 Rule: a tag is obsolete only if every program that has called it has replaced or removed the function. That a run has
-not made a call proves nothing: it may have ended early, had other inputs, or reused the call's parent.
+not made a call proves nothing: it may have ended early, had other inputs, or reused the call's parent. Nor does
+a new tag prove an edit, since it also covers the values of globals: one of the function's definitions must differ.
 
 Rejected: keeping only the results that the last run has used, for those reasons.
 """
@@ -37,6 +38,14 @@ class Driver(msgspec.Struct, frozen=True):
     heartbeat_s: float
 
 
+class Variant(msgspec.Struct):
+    """The tags of a function that differ only in data, such as the values in its closure."""
+
+    definitions: dict[str, bytes]
+    """By name: the hashes of the user's functions that it reaches, and of the script's constants that those read."""
+    tags: list[bytes]
+
+
 class Run(msgspec.Struct):
     program: bytes
     """A hash of the command line, which may contain secrets."""
@@ -46,7 +55,7 @@ class Run(msgspec.Struct):
     definitions: list[str]
     """The names of the functions that the script defines."""
     started_s: float
-    tags: dict[str, list[bytes]] = {}
+    variants: dict[str, list[Variant]] = {}
     """By function."""
     is_finished: bool = False
     """The session has ended without an exception."""
@@ -92,6 +101,7 @@ class _Edition:
     def __init__(self) -> None:
         self.names: list[str] = []
         self.tags: dict[str, set[bytes]] = defaultdict(set)
+        self.variants: dict[str, list[Variant]] = defaultdict(list)
         self.definitions: set[str] = set()
         self.started_s = self.finished_run_s = float("-inf")
         """When the last run started, and the last that has finished."""
@@ -99,8 +109,9 @@ class _Edition:
     def add(self, name: str, run: Run) -> None:
         self.names.append(name)
         self.definitions.update(run.definitions)
-        for function, tags in run.tags.items():
-            self.tags[function].update(tags)
+        for function, variants in run.variants.items():
+            self.variants[function] += variants
+            self.tags[function].update(tag for variant in variants for tag in variant.tags)
         self.started_s = max(self.started_s, run.started_s)
         if run.is_finished:
             self.finished_run_s = max(self.finished_run_s, run.started_s)
@@ -115,11 +126,25 @@ class _Edition:
             if new_tags := current.tags.get(function):
                 # A function has several tags if it is a closure, for example. The run may not have reached them all.
                 is_gone = new_tags.isdisjoint(tags) and len(new_tags) >= len(tags)
+                kept |= _unedited_tags(self.variants[function], current.variants[function])
             else:
                 is_gone = function.rpartition(".")[2] in self.definitions - current.definitions
             if not is_gone:
                 kept |= tags
         return kept
+
+
+def _unedited_tags(earlier: list[Variant], current: list[Variant]) -> set[bytes]:
+    """The earlier tags that have no definition which is known to have changed."""
+    hashes: dict[str, set[bytes]] = defaultdict(set)
+    for variant in current:
+        for name, digest in variant.definitions.items():
+            hashes[name].add(digest)
+    tags: set[bytes] = set()
+    for variant in earlier:
+        if all(digest in hashes[name] for name, digest in variant.definitions.items() if name in hashes):
+            tags.update(variant.tags)
+    return tags
 
 
 def find_obsolete(runs: Mapping[str, Run]) -> Obsolete:

@@ -77,7 +77,9 @@ class Checkpoints:
                 core.progress_keeper.files = self._progress_files
                 self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
                 self._first_identities = Identities(runtime, core.objects, handoff, hash_first)
-                self._bookkeeper = None if self._service is None else Bookkeeper(runtime.reactor, self._service)
+                if self._service is not None:
+                    records_run = bool(runtime.config.record_checkpoint_runs)
+                    self._bookkeeper = Bookkeeper(runtime.reactor, self._service, records_run)
                 self._repairs = Repairs(runtime, identities, submitter, self.spares)
                 self.calls = CheckpointedCalls(
                     runtime,

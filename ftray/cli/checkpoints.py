@@ -65,6 +65,8 @@ def _show_pruned(answer: dict[str, Any]) -> None:
     if answer["kept"] and not answer["results"]:
         lines.append("An edit counts once the program has run to its end with the same command line.")
     lines += [f"{job} is using the directory, and must end first" for job in answer["running"]]
+    if answer["dry_run"]:
+        lines += [f"{job} is silent; if it has ended, prune with --assume-ended" for job in answer["silent"]]
     for line in (*lines, *answer["problems"]):
         click.echo(visible(line))
 
@@ -116,9 +118,10 @@ def list_command(directory: str) -> dict[str, Any]:
 @command.command("prune")
 @directory_argument
 @click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
+@click.option("--assume-ended", is_flag=True, help="Declare that the silent jobs on other machines have ended.")
 @yes_option
 @prints_answer(_show_pruned)
-def prune_command(directory: str, dry_run: bool) -> dict[str, Any]:
+def prune_command(directory: str, dry_run: bool, assume_ended: bool) -> dict[str, Any]:
     """Remove the results in DIRECTORY that current code no longer uses.
 
     Those are the results of functions that you have edited or removed, the results computed from them, and results that
@@ -133,13 +136,13 @@ def prune_command(directory: str, dry_run: bool) -> dict[str, Any]:
     \b
     Exit codes:
       0  pruned, or there was nothing to prune
-      1  not confirmed; a job is using the directory; or it cannot be read or changed
+      1  not confirmed; a job may be using the directory; or it cannot be read or changed
       2  usage error
     """
     from ftray.checkpoints.locations import open_storage
     from ftray.checkpoints.pruning import prune_checkpoints
 
-    return prune_checkpoints(open_storage(directory), dry_run, _confirm_pruning)
+    return prune_checkpoints(open_storage(directory), dry_run, _confirm_pruning, assume_ended)
 
 
 @command.command("delete")

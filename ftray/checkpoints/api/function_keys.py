@@ -71,6 +71,10 @@ class Code:
             hasher = VersionedFingerprinter(partial(substitute, None))
             self.digest = hasher.digest(inputs_of(function), "its closure")
             self._parts = {"checkpoint_version": combine(ascii(version).encode()), "its closure": self.digest}
+        bodies = {ascii(each): digest for each, digest in islice(hasher.bodies.items(), PARTS_MAX)}
+        self.definitions = {**bodies, "its version": ascii(version).encode()}
+        """The parts of the hash that only an edit changes (`runs.Variant`)."""
+        self.variables = [each for each in islice(hasher.parts, PARTS_MAX) if each.isidentifier()]
         self.classes = hasher.classes
         self._strings = hasher.strings
         self._cluster_seed = core.runtime.config.hash_seed if hasher.calls_hash else None

@@ -222,8 +222,9 @@ class Submitter:
                 verdicts,
                 checks_for(core, self._make_remote, source.site),
             )
-            if system.owns_interpreter:  # The tag is an optional argument, which a driver of release 0.2.0 ignores.
-                self._checkpoints.requests.ask(self._job.driver, "profile", self._name, shared[0].tag)
+            if system.owns_interpreter:  # A driver of release 0.2.0 ignores the arguments after the name.
+                called = shared[0].tag, code.definitions, code.variables
+                self._checkpoints.requests.ask(self._job.driver, "profile", self._name, *called)
         evidence = source.name if self._version is None else b""
         self._function = Function(
             self._name,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 
@@ -16,6 +17,9 @@ from ftray.cli.checkpoints import command
 PROGRAM = """
 import ftray
 
+SIZE = {size}
+SETTING = open("setting").read()
+
 @ftray.remote(checkpoint=True)
 def load(shard):
     return bytes([shard]) * {size}
@@ -26,7 +30,7 @@ def measure(data):
 
 @ftray.remote(checkpoint=True)
 def child():
-    return {size}
+    return SIZE
 
 @ftray.remote
 def parent():
@@ -34,7 +38,7 @@ def parent():
 
 @ftray.remote(checkpoint=True)
 def unchanged():
-    return 0
+    return SETTING
 
 ftray.init(num_cpus=1, checkpoint_dir="saved")
 ftray.get([measure.remote(load.remote(shard)) for shard in range(2)])
@@ -51,6 +55,7 @@ def prune(folder, *options):
 def test_an_edit_makes_the_results_of_the_old_code_and_of_later_stages_prunable(tmp_path):
     def run(size, fails=False):
         (tmp_path / "job.py").write_text(PROGRAM.format(size=size, fails=fails))
+        (tmp_path / "setting").write_text(str(size))
         done = subprocess.run([sys.executable, "job.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode == fails, done.stderr
         return done.stderr
@@ -64,7 +69,7 @@ def test_an_edit_makes_the_results_of_the_old_code_and_of_later_stages_prunable(
     rows = json.loads(prune(saved, "--json").stdout)["checkpoints"]
     assert {row["function"]: row["results"] for row in rows} == {"load": 2, "measure": 2, "child": 1, "unchanged": 0}
     assert "reused 6 of 6" in run(200_000)
-    assert [len(list(saved.glob(pattern))) for pattern in ("*.value", "*.run")] == [2, 1]
+    assert [len(list(saved.glob(pattern))) for pattern in ("*.value", "*.run")] == [2, 2]
 
 
 def test_a_directory_is_not_pruned_while_a_job_uses_it(tmp_path):
@@ -74,3 +79,13 @@ def test_a_directory_is_not_pruned_while_a_job_uses_it(tmp_path):
         assert prune(tmp_path).exit_code == 1
         assert "is using the directory" in prune(tmp_path, "--dry-run").stdout
     assert prune(tmp_path).exit_code == 0
+
+
+def test_the_setting_turns_the_run_file_off(tmp_path, monkeypatch):
+    values = set()
+    for setting in (0, 1):
+        monkeypatch.setenv("FTRAY_RECORD_CHECKPOINT_RUNS", str(setting))
+        with ftray.init(local_mode=True, checkpoint_dir=tmp_path):
+            values.add(ftray.get(ftray.remote(checkpoint=True)(lambda: os.urandom(8)).remote()))
+        assert len(list(tmp_path.glob("*.run"))) == setting
+    assert len(values) == 1

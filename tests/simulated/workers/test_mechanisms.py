@@ -41,6 +41,7 @@ ELSEWHERE = {
         "simulated/deployment/test_autoscaling.py"
         "::test_a_program_has_the_same_results_and_effects_with_moves_on_and_off"
     ),
+    "record_checkpoint_runs": "integration/checkpoints/test_pruning.py::test_the_setting_turns_the_run_file_off",
     "watch_checkpoint_files": (
         "integration/checkpoints/test_checkpointed_files.py::test_the_setting_turns_the_watching_of_files_off"
     ),

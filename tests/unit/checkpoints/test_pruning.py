@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import itertools
 import shutil
 import time
@@ -20,7 +21,8 @@ from ftray.checkpoints.formats import Large, Record
 from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.pruning import prune_checkpoints
 from ftray.checkpoints.run_recorder import SILENCE_S
-from ftray.checkpoints.runs import Driver, Run, encode_run, ended_name, find_obsolete
+from ftray.checkpoints.runs import Driver, Run, Variant, encode_run, ended_name, find_obsolete
+from ftray.checkpoints.script_constants import constants_in
 from ftray.checkpoints.store import CheckpointStore
 from ftray.exceptions import CheckpointError
 
@@ -32,8 +34,13 @@ def tag(letter):
     return letter.encode() * 8
 
 
+def variant(letter):
+    """A capital letter stands for the same code with other data."""
+    return Variant({"body": tag(letter.lower())}, [tag(letter)])
+
+
 def run(edition, program=b"job", finished=True, defines="fg", driver=None, **calls):
-    tags = {function: [tag(letter) for letter in letters] for function, letters in calls.items()}
+    tags = {function: [variant(letter) for letter in letters] for function, letters in calls.items()}
     return Run(program, "job.py", b"%d" % edition, list(defines), float(next(_clock)), tags, finished, driver)
 
 
@@ -45,6 +52,7 @@ HISTORIES = {
     "a closure that was not reached": ([run(1, f="ab"), run(2, f="c")], ""),
     "a shorter sweep": ([run(1, f="ab"), run(2, f="ac")], ""),
     "other settings without an edit": ([run(1, f="a"), run(1, f="b")], ""),
+    "other settings after an unrelated edit": ([run(1, f="a"), run(2, f="A")], ""),
     "an edit that has failed": ([run(1, f="a"), run(2, f="b", finished=False)], ""),
     "a failure that was fixed": ([run(1, f="a", finished=False), run(2, f="b")], "a"),
     "a revert that was killed": ([run(1, f="a"), run(2, f="b"), run(1, f="a", finished=False)], ""),
@@ -62,6 +70,11 @@ def test_code_is_obsolete_only_if_all_its_programs_have_replaced_it(history):
     assert obsolete.tags == set(map(tag, letters))
     rest = {name: each for name, each in files.items() if name not in obsolete.runs}
     assert find_obsolete(rest).tags <= obsolete.tags
+
+
+def test_only_an_immutable_literal_that_is_bound_once_is_a_constant():
+    script = "A = -1, 'a'\nB: int = 1 << 9\nC = int(x)\nD = []\nE = 1\nif x: E = 2\nF = 1\nfrom x import F\nG: int"
+    assert list(constants_in(ast.parse(script))) == ["A", "B"]
 
 
 def record_runs(storage, *runs):
@@ -150,6 +163,14 @@ def test_a_job_on_another_machine_counts_as_running_until_it_is_silent(storage):
     assert list_checkpoints(storage)["results"] == 2
     delete_checkpoints(storage, ())
     assert not storage.listing()
+
+
+def test_only_the_user_can_declare_a_silent_job_ended(storage):
+    record_runs(storage, run(2, f="b", driver=Driver("far", "", 7, 7, 0.0)))
+    with pytest.raises(CheckpointError, match=r"process 7 on far.* add --assume-ended"):
+        prune_checkpoints(storage)
+    assert prune_checkpoints(storage, assume_ended=True)["results"] == 1
+    assert prune_checkpoints(storage)["silent"] == []
 
 
 def test_a_job_that_runs_during_the_question_stops_the_prune(storage):
