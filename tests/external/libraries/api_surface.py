@@ -53,7 +53,7 @@ def surface(package: str) -> dict[str, list[str]]:
 
 
 def counterpart(package: str, names: list[str]) -> dict[str, list[str]]:
-    options = importlib.import_module(f"{package}.api.options")
+    options = importlib.import_module(f"{package}.api.calls.options")
     found = {"options:task": list(options.TASK_OPTIONS), "options:actor": list(options.ACTOR_OPTIONS)}
     for name in set(names) - set(found):
         path, _, attributes = name.partition(":")
