@@ -144,7 +144,7 @@ def _progress_of_caller(function: str) -> _CallProgress:
 
 def _running_task(core: Core, function: str) -> TaskContext:
     context = current_task.get()
-    if context is not None and getattr(context, "is_pool_batch", False):
+    if context is not None and hasattr(context, "pool_position"):
         return context
     if (worker := core.worker_state) is not None and worker.actor_id:
         raise ProgressError(f"{function} is for tasks, not actors: an actor keeps its state with durable=True")

@@ -87,9 +87,7 @@ class FtrayExecutor(BaseExecutor):
     def __del__(self) -> None:
         engine = getattr(self, "_ftray_engine", None)  # missing if the arguments were invalid
         if engine is not None:
-            # Submitted calls still finish, then the thread exits. No lock: a finalizer may run anywhere.
-            engine.closing = True
-            engine.wake()
+            engine.stop_thread()  # Submitted calls still finish.
 
     @property
     def _broken(self) -> str:

@@ -1,4 +1,4 @@
-"""An executor's engine: the call queue, the limit on calls in flight, and the thread that completes futures.
+"""The tasks of an executor under `CallEngine`: the call queue, the limit on calls in flight, and the futures.
 
 Role: shell. The user holds the `FtrayExecutor` (`executor.py`); the `Engine` outlives it while calls remain. A call
 waits in the queue, where it can be cancelled, until there is capacity. It then counts as running and becomes one ftray
@@ -10,8 +10,6 @@ leases. More calls are dispatched ahead, so that no worker idles for a round tri
 expected run time, measured per function: one long or unmeasured call per worker, or a few milliseconds of short ones.
 
 Rules:
-- The engine's lock is held briefly, never while running user code, pickling or waiting.
-- One thread at a time dispatches, in submission order.
 - Programs rely on the order of a single worker, which `executor_turns.py` keeps. With options that it cannot serve,
   nothing is dispatched ahead.
 - The engine's thread completes futures outside all locks, so done-callbacks may submit.
@@ -27,15 +25,14 @@ import contextvars
 import functools
 import logging
 import os
-import sys
 import threading
 import weakref
+from bisect import insort
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import BrokenExecutor, Future, InvalidStateError
 from dataclasses import dataclass
 from threading import _register_atexit  # type: ignore[attr-defined]
-from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
 from ftray.api.objects import put
@@ -44,6 +41,7 @@ from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.serialization.codec import serialize, serialize_function
 from ftray.tasks.dispatch import ClassQueue
 from ftray.util.arrivals import Arrivals
+from ftray.util.call_engine import CallEngine, is_plain_function
 from ftray.util.errors import as_raised, remote_traceback
 from ftray.util.executor_calls import (
     InitializerFailed,
@@ -69,8 +67,6 @@ INLINE_BYTES_MAX = 16 * 1024
 """A function or initializer with a larger pickle is stored once, rather than sent with each call."""
 LINGER_S = 0.002
 """How long the thread keeps reading when idle, so that the next call need not wake it."""
-DISPATCH_MAX = 32
-"""Batch size when alternating between dispatching calls and taking results."""
 DISPATCH_FOR_OTHERS_MAX = 1000
 """How many calls of other threads a submitter dispatches before leaving the rest to the engine's thread."""
 
@@ -88,7 +84,7 @@ class CallCrashedError(WorkerCrashedError, BrokenExecutor):
 
 # --- how many leases --------------------------------------------------------------------------------------------------
 
-_spare_lock = threading.Lock()
+_spare_lock = threading.RLock()
 _spare: weakref.WeakKeyDictionary[Core, dict[Any, list[ClassQueue]]] = weakref.WeakKeyDictionary()
 """Scheduling classes of finished executors, kept for reuse because the session never frees them."""
 
@@ -146,7 +142,6 @@ class Call:
     kwargs: dict[str, Any]
     chunked: bool = False
     cost_us: int = 0
-    ref: ObjectRef[Any] | None = None
     ticket: int = 0
     """Positive if the worker may refuse it."""
     number: int = 0
@@ -157,7 +152,7 @@ class Call:
 # --- the engine -------------------------------------------------------------------------------------------------------
 
 
-class Engine:
+class Engine(CallEngine[Call]):
     """Dispatches an executor's calls and completes their futures. Lives as long as its executor or its thread."""
 
     def __init__(
@@ -168,26 +163,19 @@ class Engine:
         initargs: tuple[Any, ...],
         options: dict[str, Any],
     ) -> None:
-        self.core = core
+        super().__init__(core, Arrivals(core))
         self.pid = os.getpid()
         self.max_workers = max_workers
-        self.lock = threading.RLock()
-        """Re-entrant, since a finaliser may submit while this thread holds it."""
         self.queue: deque[Call] = deque()
-        self.in_flight: dict[bytes, Call] = {}
-        """Calls in flight, by result id."""
         self.running = 0
         """Number of calls dispatched or being dispatched."""
         self.load_us = 0
-        self.dispatching = False
         self.closing = False
         self.broken = ""
         self.broken_by: BaseException | None = None
         self.thread: threading.Thread | None = None
-        self.sleeping = False
-        self.wakeup = threading.Lock()
-        self.wakeup.acquire()
-        self.arrivals = Arrivals(core)
+        self.is_draining = False
+        """Whether the thread is in `drain`, or about to be."""
         self.targets: list[weakref.WeakKeyDictionary[Any, Target]] = [
             weakref.WeakKeyDictionary(),
             weakref.WeakKeyDictionary(),
@@ -218,9 +206,10 @@ class Engine:
                 self.thread = start_thread("ftray-executor", self.context.run, self.run)
                 _engines.add(self)
             self.queue.extend(new)
+            if not self.is_draining:
+                self.post(self.drain)
+                self.is_draining = True
         self.dispatch(len(new) + DISPATCH_FOR_OTHERS_MAX)
-        if self.sleeping:
-            self.wake()
 
     def check_open(self) -> None:
         """Raises BrokenFtrayExecutor or RuntimeError."""
@@ -244,12 +233,7 @@ class Engine:
         Plain functions are pickled once per executor. Closures, methods and other callables are pickled on each call,
         because their state may have changed.
         """
-        if isinstance(function, FunctionType):
-            stays = function.__closure__ is None
-        elif isinstance(function, BuiltinFunctionType):
-            stays = isinstance(function.__self__, ModuleType)
-        else:
-            stays = isinstance(function, type)
+        stays = is_plain_function(function) or isinstance(function, type)
         timing_key: Any = function if stays else _timing_key(function)
         known = self.targets[chunked].get(timing_key)
         if known is None:
@@ -277,72 +261,29 @@ class Engine:
 
     # --- dispatching -------------------------------------------------------------------------------------------------
 
-    def dispatch(self, at_most: int) -> None:
-        """Dispatches queued calls while there is capacity. Returns at once if another thread is dispatching."""
-        with self.lock:
-            if self.dispatching or not (self.queue or self.refused) or not self.has_capacity():
-                return
-            self.dispatching = True
-        launched: list[bytes] = []
-        try:
-            while at_most > 0:
-                at_most -= 1
-                next_call = self.next_call()
-                if next_call is not None and self.launch(next_call):
-                    assert next_call.ref is not None
-                    launched.append(next_call.ref._id)
-                if launched and (next_call is None or len(launched) >= DISPATCH_MAX):
-                    watched, launched = launched, []
-                    self.arrivals.add(watched)
-                if next_call is None:
-                    with self.lock:
-                        if not (self.queue or self.refused) or not self.has_capacity():
-                            self.dispatching = False
-                            return
-        except BaseException:
-            self._finish_dispatch(launched)  # the main thread was interrupted
-            raise
-        self._finish_dispatch(launched)
-
-    def _finish_dispatch(self, launched: list[bytes]) -> None:
-        """Leaves further dispatching to the engine's thread."""
-        with self.lock:
-            self.dispatching = False
-        if launched:
-            self.arrivals.add(launched)
-        with self.core.runtime.lock:
-            self.arrivals.wake()
-        self.wake()
-
     def has_capacity(self) -> bool:
         if self.turns is not None and self.running >= self.turns.window:
             return False
         return self.load_us < self.max_workers * AHEAD_US
 
-    def next_call(self) -> Call | None:
-        """Takes the first uncancelled call and counts it as running. Returns None if there is no capacity."""
-        with self.lock:
-            while (self.queue or self.refused) and self.has_capacity():
-                if self.refused:
-                    taken = self.refused.pop()
-                else:
-                    taken = self.queue.popleft()
-                    try:
-                        if not taken.future.set_running_or_notify_cancel():
-                            continue
-                    except (RuntimeError, InvalidStateError):
-                        continue  # already completed elsewhere
-                if self.turns is not None:
-                    taken.ticket = self.turns.ticket(first=not self.running)
-                    taken.number = taken.number or abs(taken.ticket)
-                self.running += 1
-                taken.cost_us = AHEAD_US  # until its function is known
-                self.load_us += AHEAD_US
-                return taken
-            return None
+    def _next_request(self) -> Call | None:
+        """Takes the first uncancelled call and counts it as running."""
+        while (self.queue or self.refused) and self.has_capacity():
+            if self.refused:
+                taken = self.refused.pop()
+            else:
+                taken = self.queue.popleft()
+                if not _start(taken.future):
+                    continue
+            if self.turns is not None:
+                taken.ticket = self.turns.ticket(first=not self.running)
+                taken.number = taken.number or abs(taken.ticket)
+            self.running += 1
+            return taken
+        return None
 
-    def launch(self, taken: Call) -> bool:
-        """Submits a call as a task. If that fails, as for a pickling error, fails its future and returns False."""
+    def _send(self, taken: Call) -> ObjectRef[Any] | None:
+        """Submits a call as a task. If that fails, as for a pickling error, fails its future."""
         try:
             if self.broken:
                 raise self.broken_error()
@@ -355,120 +296,83 @@ class Engine:
             prefix = (taken.ticket, *self.prefix) if taken.ticket else self.prefix
             ref: ObjectRef[Any] = target.remote.remote(*prefix, target.sent, *taken.args, **taken.kwargs)
         except BaseException as error:
-            self.count_down((taken,))
+            with self.lock:
+                self.running -= 1
             _complete(taken.future, None, error)
             if not isinstance(error, Exception):
                 raise
-            return False
-        taken.ref = ref
+            return None
         if taken.ticket <= 0:  # The task now holds the user's objects.
             taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
+        taken.cost_us = AHEAD_US if self.one_by_one else target.cost_us()
         with self.lock:
-            self.in_flight[ref._id] = taken
-            cost_us = AHEAD_US if self.one_by_one else target.cost_us()
-            self.load_us += cost_us - taken.cost_us
-            taken.cost_us = cost_us
-        return True
-
-    def count_down(self, done: Iterable[Call]) -> None:
-        with self.lock:
-            for each in done:
-                self.running -= 1
-                self.load_us -= each.cost_us
+            self.load_us += taken.cost_us
+        return ref
 
     # --- the thread --------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Processes results until the executor is closed and drained."""
+        self.serve()
+        self.leave_class_if_idle()
+
+    def is_idle(self) -> bool:
+        return not (self.running or self.queue or self.refused)
+
+    def drain(self) -> None:
+        """Processes results until no call is left."""
         try:
-            self.serve()
-            if self.own_class is not None and not self.core.runtime.closed:
-                _leave_class(self.core, *self.own_class)
+            while True:
+                # Wait without a timeout only while a result is certain to arrive.
+                while self.wait(None if self.in_flight else LINGER_S):
+                    self.process()
+                with self.lock:
+                    if self.is_idle():
+                        self.is_draining = False
+                        return
+                self.dispatch()
         except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
             self.mark_broken(f"its thread failed with {type(error).__name__}: {error}", error)
-            for each in [*self.in_flight.values(), *self.refused]:
+            sent = [each for each, _ in (*self.in_flight.values(), *self._undelivered)]
+            for each in sent + self.refused:
                 _complete(each.future, None, self.broken_error())
-
-    def serve(self) -> None:
-        while True:
-            # Wait without a timeout only while a result is certain to arrive.
-            if self.wait(None if self.in_flight else LINGER_S):
-                self.take()
-                continue
-            with self.lock:
-                if not (self.running or self.queue or self.refused):
-                    if self.closing or _exiting:
-                        return
-                    self.sleeping = True
-            if self.sleeping:
-                self.wakeup.acquire()
-                self.sleeping = False
-            else:
-                self.dispatch(sys.maxsize)  # limited by capacity
 
     def wait(self, timeout_s: float | None) -> bool:
         """Waits for results. Returns whether any arrived, including calls failed by the end of the session."""
         try:
-            return self.arrivals.wait(timeout_s)
+            return self._arrivals.wait(timeout_s)
         except (OSError, ValueError):
             if not self.core.runtime.closed:
                 raise
-            return bool(self.arrivals.arrived)  # the sockets were closed during the wait
+            return bool(self._arrivals.arrived)  # the sockets were closed during the wait
 
-    def take(self) -> None:
-        """Dispatches calls into the freed capacity, then completes the futures of the results that arrived."""
-        arrived = self.arrivals.arrived
-        done: list[Call] = []
-        while arrived and len(done) < DISPATCH_MAX:
-            done.append(self.in_flight.pop(arrived.popleft()))
-        if self.turns is None:
-            self.count_down(done)
-        else:
-            done = self.end_turns(self.turns, done)
-        if self.queue or self.refused:
-            self.dispatch(sys.maxsize)  # limited by capacity
-        done.reverse()
-        while done:
-            self.complete(done.pop())
-
-    def end_turns(self, turns: Turns, arrived: list[Call]) -> list[Call]:
-        """Counts calls down, and queues the refused ones before anything else can be dispatched. Returns the others."""
-        done = []
-        refused = []
-        for each in arrived:
-            if each.ticket > 0:
-                each.outcome = self.outcome_of(each)
-                if is_refusal(each.outcome[0]):
-                    each.outcome = None
-                    refused.append(each)
-                    continue
-                each.function = each.args = each.kwargs = None  # type: ignore[assignment]
-            done.append(each)
+    def _settle(self, done: Call, reply: ObjectRef[Any]) -> bool:
+        """Counts a call down. A refused one is queued before anything else can be dispatched."""
+        done.outcome = self.outcome_of(reply) if done.ticket > 0 else None
+        is_refused = done.outcome is not None and is_refusal(done.outcome[0])
         with self.lock:
-            self.count_down(arrived)
-            if refused:
-                self.refused += refused
-                self.refused.sort(key=lambda each: -each.number)
-            turns.on_results(len(done), bool(refused), self.running, bool(self.queue or self.refused))
-        return done
+            self.running -= 1
+            self.load_us -= done.cost_us
+            if is_refused:
+                insort(self.refused, done, key=lambda each: -each.number)
+            if self.turns is not None:
+                self.turns.on_result(is_refused, self.running, bool(self.queue or self.refused))
+        return not is_refused
 
-    def complete(self, done: Call) -> None:
-        outcome = done.outcome or self.outcome_of(done)
-        done.outcome = None
+    def _deliver(self, done: Call, reply: ObjectRef[Any]) -> None:
+        outcome = done.outcome or self.outcome_of(reply)
+        done.function = done.args = done.kwargs = done.outcome = None  # type: ignore[assignment]
         _complete(done.future, *outcome)
 
-    def outcome_of(self, done: Call) -> tuple[Any, BaseException | None]:
-        """The value or error of a call whose result has arrived. Drops its reference."""
+    def outcome_of(self, reply: ObjectRef[Any]) -> tuple[Any, BaseException | None]:
+        """The value or error of a call whose result has arrived."""
         try:
-            return self.core.objects.get_one(done.ref, None), None
+            return self.core.objects.get_one(reply, None), None
         except BaseException as error:
             if isinstance(error, TaskError) and isinstance(error.cause, InitializerFailed):
                 self.initializer_failed(error)
                 return None, self.broken_error()
             return None, own_error(error)
-        finally:
-            done.ref = None
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -493,11 +397,8 @@ class Engine:
             left = list(self.queue)
             self.queue.clear()
         for each in left:
-            try:
-                if each.future.set_running_or_notify_cancel():
-                    _complete(each.future, None, self.broken_error())
-            except (RuntimeError, InvalidStateError):
-                pass
+            if _start(each.future):
+                _complete(each.future, None, self.broken_error())
 
     def close(self, cancel_futures: bool) -> None:
         """Stops accepting calls. `cancel_futures` cancels the queued ones."""
@@ -507,25 +408,20 @@ class Engine:
             if cancel_futures:
                 left = list(self.queue)
                 self.queue.clear()
+        self.stop_thread()
         for each in left:
-            if each.future.cancel():
-                try:
-                    each.future.set_running_or_notify_cancel()  # notifies `futures.wait`
-                except (RuntimeError, InvalidStateError):
-                    pass  # another thread was faster
-        self.wake()
+            each.future.cancel()
+        self.leave_class_if_idle()  # The next executor may come before the thread has ended, and can use the leases.
+
+    def leave_class_if_idle(self) -> None:
+        with self.lock:
+            if self.own_class is not None and self.is_idle():
+                _leave_class(self.core, *self.own_class)
+                self.own_class = None
 
     def refs_in_flight(self) -> list[ObjectRef[Any]]:
         """Returns the references of the calls in flight."""
-        with self.lock:
-            return [each.ref for each in list(self.in_flight.values()) if each.ref is not None]
-
-    def wake(self) -> None:
-        """Wakes the thread if it sleeps. Takes no lock: finalisers call this."""
-        try:
-            self.wakeup.release()
-        except RuntimeError:
-            pass  # already signalled
+        return [reply for _, reply in list(self.in_flight.values())]
 
     def join(self) -> None:
         thread = self.thread
@@ -550,6 +446,14 @@ def _timing_key(function: Callable[..., Any]) -> Any:
     function = getattr(function, "__func__", function)
     code = getattr(function, "__code__", None)
     return code if code is not None else type(function)
+
+
+def _start(future: Future[Any]) -> bool:
+    """Marks a future as running. Returns False if it was cancelled, or completed elsewhere."""
+    try:
+        return future.set_running_or_notify_cancel()
+    except (RuntimeError, InvalidStateError):
+        return False
 
 
 def _complete(future: Future[Any], value: Any, error: BaseException | None) -> None:
@@ -589,7 +493,7 @@ def _finish_all() -> None:
     _exiting = True
     engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]
     for engine in engines:
-        engine.wake()
+        engine.close(cancel_futures=False)
     for engine in engines:
         engine.join()
 

@@ -58,10 +58,10 @@ class Turns:
             self._draining = False
         return -self._ticket if first else self._ticket
 
-    def on_results(self, ran: int, refused: bool, in_flight: int, queued: bool) -> None:
-        """Records results. `ran` calls have ended. `in_flight` and `queued` say what is left."""
+    def on_result(self, refused: bool, in_flight: int, queued: bool) -> None:
+        """Records the result of a call. `in_flight` and `queued` say what is left."""
         self._draining = self._draining or refused
         if self._draining or not (in_flight or queued):
             self.window = 1
         elif queued:
-            self.window += ran
+            self.window += 1

@@ -38,6 +38,8 @@ class PoolTurn(PeerQuery):
     what = "pool_turn"
     task_id: bytes
     keeper: tuple[bytes, str]
+    position: int = 0
+    """The position of the batch among those of the call."""
 
 
 class Turn(Struct, array_like=True):

@@ -27,6 +27,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `LeaseGranted.backfill_ms` | no `LeaseDemand.takes_fences` | its owners are offered no reserved CPUs |
 | footprints of checkpointed calls | no `Runner.site` | files and actors of tasks that it submits or runs are unseen |
 | `PoolTurn` | its refusal | progress raises in its pools |
+| bundles of a pool | 0 as the third field of the reply to `setup` | its workers get each batch in a call of its own |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
 | `CollectGarbage.only_if_idle` | | it asks for collections while other work advances |

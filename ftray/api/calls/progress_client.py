@@ -90,6 +90,7 @@ class KeeperClient:
         self._task_id = context.task_id
         self._attempt = context.attempt
         self._is_in_pool = bool(context.actor_id)
+        self._pool_position = context.pool_position() if self._is_in_pool else 0
         self._call = call
         self._arguments = ProgressArguments(core, context.task_id, context.attempt)
         peer = context.link.peer
@@ -206,7 +207,7 @@ class KeeperClient:
 
     def _turn(self, keeper: Address, saves: bool, digest: int = 0) -> Turn | None:
         if self._is_in_pool:
-            answer = self._ask(self._owner, PoolTurn(self._task_id, keeper))
+            answer = self._ask(self._owner, PoolTurn(self._task_id, keeper, self._pool_position))
             if answer is None and self._owner[0] not in self._core.peers.dead:
                 raise ProgressError("a pool of ftray 0.2.0 keeps no progress: upgrade the program that has created it")
         else:

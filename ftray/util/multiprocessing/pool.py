@@ -15,9 +15,7 @@ import logging
 import os
 import threading
 import warnings
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from multiprocessing.pool import CLOSE, RUN, TERMINATE
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ftray.api.cluster.capacity import reachable_cpus
@@ -38,8 +36,9 @@ from ftray.worker.core import core_or_none
 
 log = logging.getLogger("ftray.util")
 
-AHEAD_PER_WORKER = 64
-"""How many unfinished batches per worker `imap` reads ahead from its iterable."""
+RUN = "RUN"
+CLOSE = "CLOSE"
+TERMINATE = "TERMINATE"
 
 
 class PoolTerminatedError(TaskCancelledError):
@@ -176,7 +175,7 @@ class Pool:
         _check_callable(func)
         if chunksize is not None:
             _check_chunksize(chunksize)
-        items = list(iterable)
+        items = iterable if isinstance(iterable, range) else list(iterable)  # Its slices are small to send.
         if chunksize is None:
             chunksize = -(-len(items) // (self._processes * 4)) or 1
         batches = [items[i : i + chunksize] for i in range(0, len(items), chunksize)]
@@ -218,14 +217,11 @@ class Pool:
         _check_callable(func)
         _check_chunksize(chunksize)
         items = iter(iterable)
-        ahead = threading.Semaphore(self._processes * AHEAD_PER_WORKER)
-        results = kind(self, engine, ahead.release)
-        with engine.lock:
-            engine.scheduler.feeds += 1
+        results = kind(self, engine)
         try:
-            start_thread("ftray-pool-feed", _feed, engine, results, func, items, chunksize, ahead)
+            start_thread("ftray-pool-feed", results.feed, func, items, chunksize)
         except RuntimeError:
-            _end_feed(engine, results)
+            results.end_feed()
             raise
         return results
 
@@ -250,7 +246,7 @@ class Pool:
 
     def terminate(self) -> None:
         """Kills the workers. Pending results fail with PoolTerminatedError."""
-        if self._state != TERMINATE or not self._engine.stopped:
+        if self._state != TERMINATE or not self._engine.waiting.has_ended:
             self._state = TERMINATE
             self._engine.terminate(PoolTerminatedError())
 
@@ -259,7 +255,7 @@ class Pool:
         if self._state == RUN:
             raise ValueError("Pool is still running")
         engine = self._engine
-        engine.wait_until(lambda: engine.stopped)
+        engine.waiting.wait_until(lambda: engine.waiting.has_ended)
         if engine.thread is not threading.current_thread():
             engine.thread.join()
 
@@ -315,40 +311,6 @@ def _begin_session(address: str | None, processes: int | None) -> None:
         get_core()
     else:  # another thread may have been faster
         init(num_cpus=processes, ignore_reinit_error=True).auto_initialized = True
-
-
-def _feed(
-    engine: Engine,
-    results: IMapIterator,
-    func: Callable[[Any], Any],
-    items: Iterator[Any],
-    chunksize: int,
-    ahead: threading.Semaphore,
-) -> None:
-    """Reads an `imap`'s iterable and submits its batches, in a separate thread."""
-    try:
-        function = engine.function(func)
-        while True:
-            ahead.acquire()
-            if engine.scheduler.broken is not None:
-                break
-            batch = list(islice(items, chunksize))
-            if not batch:
-                break
-            engine.submit([Batch(results, results.next_number(), MAP, function, batch, len(batch))])
-    except BaseException as error:
-        results.put(results.next_number(), False, error)
-    finally:
-        _end_feed(engine, results)
-
-
-def _end_feed(engine: Engine, results: IMapIterator) -> None:
-    """Marks the end of an `imap`'s input."""
-    with engine.lock:
-        engine.scheduler.feed_ended()
-    results.fed()
-    engine.act()
-    engine.stop_if_over()
 
 
 def _check_callable(func: Any) -> None:

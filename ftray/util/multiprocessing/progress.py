@@ -1,17 +1,20 @@
 """Gives the batches of a pool their turns to save progress, as an owner does for its tasks.
 
 Role: shell, in the pool's process. Each attempt of a batch is another actor call. Its progress is kept under the id of
-the first call that asks for a turn, so batches without progress cost nothing.
+the first call that asks for a turn, so batches without progress cost nothing. A bundle ends at the first batch that
+uses progress, so no call has the progress of two batches.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 from ftray.util.multiprocessing.scheduler import Batch
 from ftray.wire.progress_queries import PoolTurn, Turn
 from ftray.worker.core import Core
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.submission.task_submitter import INDEX0
 
 
 @dataclass(slots=True)
@@ -21,19 +24,27 @@ class _Attempts:
 
 
 class PoolProgress:
-    def __init__(self, core: Core, batch_of: Callable[[bytes], Batch | None]) -> None:
-        """`batch_of` gives the batch that an unanswered actor call runs."""
+    def __init__(self, core: Core) -> None:
         self._lock = core.runtime.lock
         self._flush = core.runtime.flush
         self._turns = core.progress_turns
-        self._batch_of = batch_of
+        self._sent: dict[bytes, list[Batch]] = {}
+        """The batches of each unanswered actor call, by the id of its reply."""
         self._batches: dict[Batch, _Attempts] = {}
         with self._lock:
             self._turns.pools.append(self._turn)
 
+    def on_sent(self, reply: ObjectRef[Any], batches: list[Batch]) -> None:
+        self._sent[reply._id] = batches
+
+    def on_answered(self, reply: ObjectRef[Any]) -> None:
+        self._sent.pop(reply._id, None)
+
     def _turn(self, query: PoolTurn) -> Turn | None:
-        if (batch := self._batch_of(query.task_id)) is None:
+        batches = self._sent.get(query.task_id + INDEX0, [])
+        if not 0 <= query.position < len(batches):
             return None
+        batch = batches[query.position]
         attempts = self._batches.setdefault(batch, _Attempts(query.keeper))
         attempts.keeper = query.keeper
         if query.task_id not in attempts.task_ids:
@@ -51,5 +62,6 @@ class PoolProgress:
     def close(self) -> None:
         with self._lock:
             self._turns.pools.remove(self._turn)
+        self._sent.clear()
         for batch in list(self._batches):
             self.drop(batch)

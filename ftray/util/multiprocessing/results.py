@@ -10,18 +10,26 @@ is done, so a pool does not end while a result is pending.
 from __future__ import annotations
 
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import chain
+from functools import reduce
+from itertools import islice
 from multiprocessing import TimeoutError
+from operator import iadd
 from typing import TYPE_CHECKING, Any
 
-from ftray.util.multiprocessing.scheduler import Batch
+from ftray.util.multiprocessing.scheduler import Batch, Function
+from ftray.util.multiprocessing.worker import MAP
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.engine import Engine
 
 log = logging.getLogger("ftray.util")
+
+AHEAD_BATCHES = 64
+AHEAD_BUNDLES = 4
+"""For each worker, `imap` reads so many unfinished batches or bundles ahead from its iterable, whichever is more."""
 
 
 class AsyncResult:
@@ -65,7 +73,7 @@ class AsyncResult:
     def wait(self, timeout: float | None = None) -> None:
         """Waits until the result is ready, at most `timeout` seconds."""
         if not self._done:
-            self._engine.wait_until(self.ready, timeout)
+            self._engine.waiting.wait_until(self.ready, timeout)
 
     def get(self, timeout: float | None = None) -> Any:
         """Waits for the result and returns it. Raises the call's exception (for a map, that of the first failed batch),
@@ -101,13 +109,13 @@ class AsyncResult:
 
     def _complete(self) -> None:
         if self._success:
-            self._value = self._parts[0] if self._single else list(chain.from_iterable(self._parts))
+            self._value = self._parts[0] if self._single else reduce(iadd, self._parts, [])
         self._parts = []
         callback = self._callback if self._success else self._error_callback
         if callback is None:
             self._set_done()
         else:
-            self._engine.inbox.put(lambda: self._call_back(callback))
+            self._engine.post(lambda: self._call_back(callback))
 
     def _call_back(self, callback: Callable[[Any], Any]) -> None:
         try:
@@ -139,11 +147,13 @@ class AsyncResult:
 class IMapIterator(Iterator[Any]):
     """The results of `imap`, in input order. An exception replaces its batch, and iteration can continue."""
 
-    def __init__(self, pool: Any, engine: Engine, on_delivery: Callable[[], object]) -> None:
+    _is_ordered = True
+
+    def __init__(self, pool: Any, engine: Engine) -> None:
         self._pool = pool
         self._engine = engine
         self._outcomes: dict[int, tuple[bool, Any]] = {}
-        """Outcomes delivered but not yet consumed, by batch number."""
+        """Outcomes delivered but not yet consumed, by their position in the output."""
         self._taken = 0
         self._submitted = 0
         self._delivered = 0
@@ -152,24 +162,23 @@ class IMapIterator(Iterator[Any]):
         """Nothing more will be delivered."""
         self._items: deque[Any] = deque()
         """Remaining results of the current batch."""
-        self._on_delivery = on_delivery
-        """Notifies the feed that it may submit another batch."""
+        self._room = threading.Event()
+        self._room_at = 0
+        """The number of deliveries at which the waiting feed continues."""
         engine.add_job(self)
+        with engine.lock:
+            engine.scheduler.feeds += 1
 
     # --- for the user ------------------------------------------------------------------------------------------------
-
-    def __next__(self) -> Any:
-        return self.next()
 
     def next(self, timeout: float | None = None) -> Any:
         """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
         `multiprocessing.TimeoutError` after `timeout` seconds."""
         while not self._items:
-            if not self._has_next() and not self._engine.wait_until(self._has_next, timeout):
+            if self._taken not in self._outcomes and not self._engine.waiting.wait_until(self._has_next, timeout):
                 raise TimeoutError(f"no result within {timeout:g} s")
             with self._engine.lock:
-                number = self._number()
-                outcome = self._outcomes.pop(number, None)
+                outcome = self._outcomes.pop(self._taken, None)
                 if outcome is None:
                     raise StopIteration
                 self._taken += 1
@@ -179,49 +188,72 @@ class IMapIterator(Iterator[Any]):
             self._items.extend(value)
         return self._items.popleft()
 
-    def _has_next(self) -> bool:
-        return self._ended or self._number() in self._outcomes
+    __next__ = next
 
-    def _number(self) -> int:
-        return self._taken
+    def _has_next(self) -> bool:
+        return self._ended or self._taken in self._outcomes
 
     # --- for the engine and the feed ---------------------------------------------------------------------------------
 
-    def next_number(self) -> int:
-        """Allocates the next batch number."""
-        with self._engine.lock:
+    def feed(self, func: Callable[[Any], Any], items: Iterator[Any], chunksize: int) -> None:
+        """Reads the input and submits its batches, in a separate thread. Each batch is submitted before the next is
+        read, because the input may wait for its result."""
+        engine = self._engine
+        scheduler = engine.scheduler
+        try:
+            function = engine.function(func)
+            while not self._ended and (chunk := list(islice(items, chunksize))):
+                if scheduler.broken is not None:
+                    raise scheduler.broken
+                self._submitted += 1
+                engine.submit([Batch(self, self._submitted - 1, MAP, function, chunk, len(chunk))])
+                ahead_max = scheduler.size * max(AHEAD_BATCHES, AHEAD_BUNDLES * function.bundle_max)
+                if self._submitted - self._delivered >= ahead_max:
+                    self._wait_for_deliveries(self._submitted - ahead_max // 2)
+        except BaseException as error:
             self._submitted += 1
-            return self._submitted - 1
+            self.deliver(Batch(self, self._submitted - 1, MAP, Function(None, None), None), False, error)
+        finally:
+            self.end_feed()
+
+    def _wait_for_deliveries(self, count: int) -> None:
+        with self._engine.lock:
+            if self._ended or self._delivered >= count:
+                return
+            self._room_at = count
+            self._room.clear()
+        self._room.wait()
+
+    def end_feed(self) -> None:
+        """Records that all batches are submitted."""
+        engine = self._engine
+        with engine.lock:
+            engine.scheduler.feeds -= 1
+            self._fed = True
+        self._end_if_all()
+        engine.waiting.notify()
+        engine.dispatch()
+        engine.stop_if_over()
 
     def deliver(self, batch: Batch, ok: bool, value: Any) -> None:
-        """Records a batch's outcome. Thread-safe."""
-        self.put(batch.index, ok, value)
-
-    def put(self, number: int, ok: bool, value: Any) -> None:
-        """Records a batch's outcome, or an exception that replaces a batch."""
+        """Records a batch's outcome. Thread-safe. The caller notifies the waiting threads."""
         with self._engine.lock:
             if self._ended:
                 return
-            self._outcomes[number] = (ok, value)
+            self._outcomes[batch.index if self._is_ordered else self._delivered] = (ok, value)
             self._delivered += 1
-        self._on_delivery()
-        self._end_if_all()
-
-    def fed(self) -> None:
-        """Records that all batches are submitted."""
-        self._fed = True
-        self._end_if_all()
+            if self._delivered == self._room_at:
+                self._room.set()
+        if self._fed:
+            self._end_if_all()
 
     def _end_if_all(self) -> None:
         with self._engine.lock:
-            ended = self._fed and self._delivered == self._submitted and not self._ended
-            if ended:
-                self._ended = True
-                self._pool = None
-        if ended:
-            self._engine.job_done(self)
-        else:
-            self._engine.notify()
+            if self._ended or self._delivered < self._submitted:
+                return
+            self._ended = True
+            self._pool = None
+        self._engine.job_done(self)
 
     def abort(self, error: BaseException) -> None:
         """Replaces all remaining results with one exception, because the pool was terminated."""
@@ -234,12 +266,11 @@ class IMapIterator(Iterator[Any]):
             while number in self._outcomes:
                 number += 1
             self._outcomes[number] = (False, error)
-        self._on_delivery()
+        self._room.set()
         self._engine.job_done(self)
 
 
 class IMapUnorderedIterator(IMapIterator):
     """The results of `imap_unordered`, in completion order."""
 
-    def _number(self) -> int:
-        return next(iter(self._outcomes), -1)
+    _is_ordered = False

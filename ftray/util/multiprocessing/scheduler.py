@@ -1,17 +1,16 @@
-"""Assigns a pool's batches to workers in submission order, and sends short batches ahead.
+"""Assigns a pool's batches to workers in submission order, and sends short batches ahead and together.
 
-Role: pure. Events in, effects out (`take_effects`). The engine executes the effects and reports their outcomes.
+Role: pure. Events in, effects out (`next_effect`). The engine executes the effects and reports their outcomes.
 
-    hired ──started──► idle ◄──────finished────── busy
-      │                 │ └──────── Run ───────────►│
-      └──died: another is hired    Leave           died: another is hired, the batch goes first again
-                        ▼
-                     leaving ──gone──►
+    starting ──started──► serving ──StopWorker──► stopping ──on_exited──►
+       └───────────────────┴──died: another worker starts, and the batches go first again
 
 Rules:
 - A batch goes to the worker that has been idle longest. If none is idle and the function is known to be short, the
   batch is sent *ahead*: it queues on a busy worker, up to `AHEAD_US` of expected work. A worker whose batch runs long
   returns the queued ones (`on_returned`), so that two tasks that wait for each other do not deadlock.
+- Consecutive batches of a short function with small data travel as one *bundle*. A worker may end a bundle at any batch
+  (`narrow`). Bundles grow while they run to their end, and shrink when they do not, which bounds the wasted sending.
 - When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
   after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
   batch that kills workers.
@@ -19,32 +18,37 @@ Rules:
   initializer error, the scheduler is *broken*: all batches fail and no more are accepted.
 
 Rejected: round-robin assignment (a long batch blocks those behind it); always one batch in flight per worker (each
-short call then costs a round trip, which cuts throughput to a third).
+short call then costs a round trip); a larger `chunksize` instead of bundles (its items fail together, share their
+objects, and wait for the slowest).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from math import inf
 from typing import Any
+
+from msgspec import Struct, field
 
 DEATHS_MAX = 3
 STARTS_FAILED_MAX = 3
 AHEAD_US = 2_000.0
 """A worker accepts batches ahead while its expected work is below this many microseconds."""
 AHEAD_MAX = 64
-"""Maximum number of batches in flight per worker."""
+"""Maximum number of runs in flight per worker."""
+BUNDLE_US = 1_500.0
+"""The most expected work in a bundle. It is below `AHEAD_US`, so that the next bundle can be sent ahead."""
+BUNDLE_MAX = 128
+"""Maximum number of batches in a bundle."""
 
-STARTING = "hired"
-IDLE = "idle"
-BUSY = "busy"
-STOPPING = "leaving"
-DEAD = "dead"
+STARTING = "starting"
+SERVING = "serving"
+STOPPING = "stopping"
 
 
-@dataclass(slots=True, eq=False, weakref_slot=True)
-class Function:
-    """The function that batches run, in its wire form, with the estimated duration of one call.
+class Function(Struct, eq=False):
+    """The function that batches run, in its wire form, with what is known about its calls.
 
     `data` is a pickle (or a reference to one in the store), and `keep` says whether workers cache the unpickled
     function. If `keep` is None, `data` is the function itself.
@@ -52,13 +56,14 @@ class Function:
 
     data: Any
     keep: bool | None
-    item_us: float = 0.0
-    """Moving average of microseconds per item; 0 if unknown."""
+    item_us: float = inf
+    """Moving average of microseconds per item; infinite if unknown."""
+    bundle_max: int = 1
+    """How many batches its next bundle may have."""
 
 
-@dataclass(slots=True, eq=False)
-class Batch:
-    """Calls sent to a worker together. `job` and `items` are opaque here; `size` is the number of items."""
+class Batch(Struct, eq=False):
+    """Calls that succeed or fail together. `job` and `items` are opaque here; `size` is the number of items."""
 
     job: Any
     index: int
@@ -71,64 +76,71 @@ class Batch:
     deaths: int = 0
     solo: bool = False
     """Whether the batch must be its worker's only batch."""
-    expected_us: float = 0.0
-    """The estimated duration when the batch was sent."""
 
 
-@dataclass(frozen=True, slots=True)
-class StartWorker:
+class StartWorker(Struct, frozen=True):
     """Start a worker; `started`, `died` or `on_broken` follows."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    """Give a batch to a worker; `finished` or `died` follows."""
+class Run(Struct, eq=False):
+    """Give a batch or a bundle to a worker; `finished`, `on_returned` or `died` follows."""
 
     number: int
-    batch: Batch
+    batches: list[Batch]
+    expected_us: float
+    """The estimated duration. From `AHEAD_US` on, nothing queues behind the run."""
+    is_ahead: bool
+    """Whether it queues behind another run."""
+    count: int
+    """The number of its batches that have not been requeued, including those that are done."""
+    is_small: bool = True
+    """The engine clears this if the items or results would not fit a bundle."""
 
 
-@dataclass(frozen=True, slots=True)
-class StopWorker:
+class Report(Struct, eq=False):
+    """Ask a worker how far it got in a bundle; `narrow` or `died` follows. The engine adds this after the `Run`."""
+
+    run: Run
+    last_reply: Any
+    """The reply for the batch at which the bundle ends."""
+    done: list[tuple[Batch, tuple[bool, bytes]]] = field(default_factory=list)
+    """The batches before that one with their pickled outcomes, once they are known."""
+
+
+class StopWorker(Struct, frozen=True):
     """Ask a worker to exit; `on_exited` follows."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True)
-class Kill:
+class Kill(Struct, frozen=True):
     """Kill a worker. No event follows."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True)
-class Fail:
+class Fail(Struct, frozen=True):
     """Fail a batch."""
 
     batch: Batch
     error: BaseException
 
 
-Effect = StartWorker | Run | StopWorker | Kill | Fail
+Effect = StartWorker | Run | Report | StopWorker | Kill | Fail
 
 
-@dataclass(slots=True, eq=False)
-class WorkerState:
+class WorkerState(Struct, eq=False):
     number: int
     state: str = STARTING
-    batches: dict[int, Batch] = field(default_factory=dict)
-    """Batches in flight, by number, oldest first."""
-    load_us: float = 0.0
-    """The expected duration of the batches in flight; infinite if unknown, or if nothing may queue behind them."""
+    takes_bundles: bool = False
+    runs: dict[Run, float] = field(default_factory=dict)
+    """The runs in flight, oldest first, with their expected durations."""
+    is_returning: bool = False
+    """Whether the worker has returned batches. It then gets no more until it is idle, which keeps their order."""
     ran: int = 0
-    """Number of batches finished."""
-    slow: bool = False
-    """Whether the worker has returned queued batches because its current one is long."""
-    has_capacity: bool = False
-    """Whether the worker is listed as accepting batches ahead."""
+    """Number of runs finished."""
 
 
 class PoolScheduler:
@@ -137,169 +149,188 @@ class PoolScheduler:
     def __init__(self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX) -> None:
         self.depth_max = min(depth_max, AHEAD_MAX)
         self.size = size
-        self.batches_max = batches_max
+        self.batches_max = batches_max or inf
         self.workers: dict[int, WorkerState] = {}
-        self.idle: deque[int] = deque()
-        self.has_capacity: deque[WorkerState] = deque()
-        """Busy, and not known to be full."""
         self.pending: deque[Batch] = deque()
         self.feeds = 0
         """Number of sources that will submit more batches, even after `close`."""
         self.closed = False
         self.broken: BaseException | None = None
-        self._effects: list[Effect] = []
+        self._idle: dict[WorkerState, None] = {}
+        self._with_room: dict[WorkerState, None] = {}
+        """The busy workers that accept a run ahead. Here and in `_idle`, the first has waited longest."""
+        self._effects: deque[Effect] = deque()
+        self._runs_in_flight = 0
         self._started = 0
         self._starts_failed = 0
         self._submitted = 0
         for _ in range(size):
             self._start_worker()
 
-    def take_effects(self) -> list[Effect]:
-        """Returns and clears the pending effects, in order."""
-        effects, self._effects = self._effects, []
-        return effects
+    def next_effect(self) -> Effect | None:
+        """Takes the next effect. Runs are formed only now, so that a bundle gets all batches that have gathered."""
+        if self._effects:
+            return self._effects.popleft()
+        if self.pending:
+            return self._next_run()
+        if self._idle and self._is_drained() and not self._may_get_batches_back():
+            return self._stop_worker(next(iter(self._idle)))
+        return None
 
-    def requeue_effects(self, effects: list[Effect]) -> None:
-        """Requeues effects that could not be executed, at the front."""
-        self._effects[:0] = effects
+    def put_first(self, effect: Effect) -> None:
+        """Makes an effect the next one: a report, or one whose execution was interrupted."""
+        self._effects.appendleft(effect)
 
     @property
     def over(self) -> bool:
         """Whether the scheduler is closed and has no work or workers left."""
-        return self.closed and not self.workers and not self.pending and not self.feeds
+        return self._is_drained() and not self.workers
 
-    # --- work --------------------------------------------------------------------------------------------------------
+    def _is_drained(self) -> bool:
+        return self.closed and not self.pending and not self.feeds
 
-    def submit(self, batch: Batch) -> None:
-        """Queues a batch. Existing feeds may do so even after `close`."""
-        if self.broken is not None:
-            self._effects.append(Fail(batch, self.broken))
-            return
-        self._submitted += 1
-        batch.number = self._submitted
-        self.pending.append(batch)
-        self._dispatch()
+    def _may_get_batches_back(self) -> bool:
+        return any(sum(len(run.batches) for run in worker.runs) > 1 for worker in self.workers.values())
 
-    def take(self, batch: Batch) -> int | None:
+    # --- assigning batches -------------------------------------------------------------------------------------------
+
+    def submit(self, batches: Iterable[Batch]) -> None:
+        """Queues batches. Existing feeds may do so even after `close`."""
+        for batch in batches:
+            self._submitted += 1
+            batch.number = self._submitted
+            if self.broken is None:
+                self.pending.append(batch)
+            else:
+                self._effects.append(Fail(batch, self.broken))
+
+    def take(self, batch: Batch) -> Run | None:
         """Assigns a batch to an idle worker without an effect; the caller sends it. None if no worker is idle."""
-        if self.broken is not None or self.pending or not self.idle:
+        if self.pending or not self._idle:
             return None
-        worker = self.workers[self.idle.popleft()]
-        self._submitted += 1
-        batch.number = self._submitted
         batch.solo = True
-        self._assign(worker, batch)
-        return worker.number
+        self.submit([batch])
+        return self._next_run()
 
-    def _assign(self, worker: WorkerState, batch: Batch) -> None:
-        expected = batch.function.item_us * batch.size
-        batch.expected_us = float("inf") if batch.solo or not expected else expected
-        worker.state = BUSY
-        worker.batches[batch.number] = batch
-        worker.load_us += batch.expected_us
-        if not worker.has_capacity and worker.load_us < AHEAD_US:
-            worker.has_capacity = True
-            self.has_capacity.append(worker)
-
-    def _dispatch(self) -> None:
+    def _next_run(self) -> Run | None:
         pending = self.pending
-        while pending and self.idle:
-            worker = self.workers[self.idle.popleft()]
-            batch = pending.popleft()
-            self._assign(worker, batch)
-            self._effects.append(Run(worker.number, batch))
-        while pending and self.has_capacity:
-            batch = pending[0]
-            expected = batch.function.item_us * batch.size
-            if batch.solo or not expected or expected >= AHEAD_US:
-                break  # it waits for an idle worker, and later batches wait behind it
-            worker = self.has_capacity.popleft()
-            worker.has_capacity = False
-            if self._accepts_more(worker):
-                pending.popleft()
-                self._assign(worker, batch)
-                self._effects.append(Run(worker.number, batch))
-        if self.closed and not self.pending and not self.feeds:
-            while self.idle:
-                self._stop_worker(self.workers[self.idle.popleft()])
+        first = pending[0]
+        function = first.function
+        batch_us = inf if first.solo else function.item_us * first.size
+        if not self._idle:
+            if not self._with_room or batch_us >= AHEAD_US:
+                return None  # It waits for a worker, and later batches wait behind it.
+            may_grow = len(pending) < function.bundle_max and pending[-1].function is function
+            if may_grow and self._runs_in_flight >= 2 * self.size:
+                return None  # The workers have their next runs, so the bundle can wait for more batches.
+        worker = next(iter(self._idle or self._with_room))
+        batches = [pending.popleft()]
+        if worker.takes_bundles and len(self._idle) <= 1:
+            # The last batches are shared among the workers, in case they are longer than expected.
+            share = len(pending) // (1 if self.feeds else self.size) + 1
+            self._extend(batches, min(function.bundle_max, BUNDLE_US // batch_us, share))
+        run = Run(worker.number, batches, batch_us * len(batches), bool(worker.runs), len(batches))
+        worker.runs[run] = run.expected_us
+        self._runs_in_flight += 1
+        self._relist(worker)
+        return run
 
-    def finished(self, number: int, batch: Batch) -> None:
-        """Records that a worker finished a batch, successfully or not. Idempotent."""
-        worker = self._taken_from(number, batch)
-        if worker is None:
+    def _extend(self, bundle: list[Batch], count_max: float) -> None:
+        """Adds the next batches to a bundle, as long as they are like its first."""
+        first = bundle[0]
+        while len(bundle) < count_max:
+            batch = self.pending[0]
+            if batch.solo or batch.function is not first.function:
+                return
+            if batch.kind != first.kind or batch.size != first.size:
+                return
+            bundle.append(self.pending.popleft())
+
+    def _relist(self, worker: WorkerState) -> None:
+        """Lists a worker as idle, as having room, or as neither, after a change."""
+        self._idle.pop(worker, None)
+        self._with_room.pop(worker, None)
+        if worker.state != SERVING:
             return
+        runs = worker.runs
+        if not runs:
+            worker.is_returning = False
+            self._idle[worker] = None
+        elif not worker.is_returning and sum(runs.values()) < AHEAD_US:
+            if len(runs) < min(self.depth_max, self.batches_max - worker.ran):
+                self._with_room[worker] = None
+
+    # --- what becomes of runs ----------------------------------------------------------------------------------------
+
+    def narrow(self, run: Run, start: int, stop: int) -> list[Batch]:
+        """Leaves only `batches[start:stop]` in a bundle. Requeues the later batches, which will not start, and returns
+        the earlier ones, which are done."""
+        if (worker := self._worker_of(run)) is None:
+            return []
+        batches = run.batches
+        run.batches = batches[start:stop]
+        if stop < len(batches):
+            batches[0].function.bundle_max = run.count = stop
+            self._requeue(batches[stop:])
+            worker.is_returning = True
+            self._relist(worker)
+        return batches[:start]
+
+    def finished(self, run: Run) -> bool:
+        """Records that a worker finished a run, successfully or not. Returns False if the outcome does not count,
+        because the run has ended otherwise."""
+        if (worker := self._remove(run)) is None:
+            return False
+        function = run.batches[0].function
+        if worker.takes_bundles and run.is_small and run.expected_us < AHEAD_US and function.keep is not None:
+            fitting = int(BUNDLE_US / (function.item_us * run.batches[0].size))
+            function.bundle_max = max(1, min(function.bundle_max + run.count, fitting, BUNDLE_MAX))
+        else:
+            function.bundle_max = 1
         worker.ran += 1
-        worker.slow = False
-        if self.batches_max is not None and worker.ran >= self.batches_max:
-            self._stop_worker(worker)
-            self._start_worker_if_needed()
-        else:
-            self._on_idle(worker)
-        if self.pending or self.closed:
-            self._dispatch()
-
-    def _accepts_more(self, worker: WorkerState) -> bool:
-        count = len(worker.batches)
-        return (
-            worker.state == BUSY
-            and not worker.slow
-            and worker.load_us < AHEAD_US
-            and count < self.depth_max
-            and (self.batches_max is None or worker.ran + count < self.batches_max)
-        )
-
-    def _taken_from(self, number: int, batch: Batch) -> WorkerState | None:
-        """Removes a batch from a member. Returns None if the member does not have it."""
-        worker = self.workers.get(number)
-        if worker is None or worker.batches.get(batch.number) is not batch:
-            return None
-        del worker.batches[batch.number]
-        if not worker.batches:
-            worker.load_us = 0.0
-        elif batch.expected_us == float("inf"):
-            worker.load_us = sum(each.expected_us for each in worker.batches.values())
-        else:
-            worker.load_us -= batch.expected_us
-        return worker
-
-    def _on_idle(self, worker: WorkerState) -> None:
-        """Updates a member's availability after a batch was removed."""
-        if not worker.batches:
-            worker.state = IDLE
-            self.idle.append(worker.number)
-        elif not worker.has_capacity and self._accepts_more(worker):
-            worker.has_capacity = True
-            self.has_capacity.append(worker)
+        if worker.ran >= self.batches_max:
+            self._effects.append(self._stop_worker(worker))
+            self._replace_worker()
+        self._relist(worker)
+        return True
 
     def measured(self, batch: Batch, took_us: float) -> None:
         """Records a batch's run time."""
         function = batch.function
-        item_us = max(took_us / max(batch.size, 1), 1.0)
+        item_us = max(took_us / batch.size, 1.0)
         known = function.item_us
         # Adopt a large increase immediately, because other batches would wait behind this function.
-        function.item_us = item_us if not known or item_us > 4 * known else known + (item_us - known) / 8
+        function.item_us = item_us if known == inf or item_us > 4 * known else known + (item_us - known) / 8
 
-    def on_returned(self, number: int, batch: Batch) -> None:
-        """Requeues a batch that a worker returned unstarted because its current batch is long."""
-        worker = self._taken_from(number, batch)
-        if worker is None:
+    def on_returned(self, run: Run) -> None:
+        """Requeues a run that a worker returned unstarted, because an earlier one is long or has ended early."""
+        if (worker := self._remove(run)) is None:
             return
-        worker.slow = True
-        for running in worker.batches.values():
-            running.function.item_us = max(running.function.item_us, AHEAD_US)
-            break  # the oldest is the running one
-        self._requeue(batch)
-        self._on_idle(worker)
-        self._dispatch()
+        if worker.runs and not worker.is_returning:
+            function = next(iter(worker.runs)).batches[0].function  # The oldest run is the long one.
+            function.item_us = max(function.item_us, AHEAD_US)
+        worker.is_returning = True
+        self._requeue(run.batches)
+        self._relist(worker)
 
-    def _requeue(self, batch: Batch) -> None:
-        """Requeues a batch in submission order, which is nearly always at the front."""
-        pending = self.pending
-        before: list[Batch] = []
-        while pending and pending[0].number < batch.number:
-            before.append(pending.popleft())
-        pending.appendleft(batch)
-        pending.extendleft(reversed(before))
+    def _worker_of(self, run: Run) -> WorkerState | None:
+        """The worker that has a run in flight, if any."""
+        worker = self.workers.get(run.number)
+        return worker if worker is not None and run in worker.runs else None
+
+    def _remove(self, run: Run) -> WorkerState | None:
+        if (worker := self._worker_of(run)) is not None:
+            del worker.runs[run]
+            self._runs_in_flight -= 1
+        return worker
+
+    def _requeue(self, batches: list[Batch]) -> None:
+        """Requeues batches in submission order, which is nearly always at the front."""
+        front = list(batches)
+        last = max((batch.number for batch in batches), default=0)
+        while self.pending and self.pending[0].number < last:
+            front.append(self.pending.popleft())
+        self.pending.extendleft(sorted(front, key=lambda batch: -batch.number))
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
@@ -308,92 +339,73 @@ class PoolScheduler:
         self.workers[self._started] = WorkerState(self._started)
         self._effects.append(StartWorker(self._started))
 
-    def _start_worker_if_needed(self) -> None:
-        if self.closed and not self.pending and not self.feeds:
-            return
-        there = sum(worker.state != STOPPING for worker in self.workers.values())
-        if there < self.size:
+    def _replace_worker(self) -> None:
+        if not self._is_drained() and sum(worker.state != STOPPING for worker in self.workers.values()) < self.size:
             self._start_worker()
 
-    def _stop_worker(self, worker: WorkerState) -> None:
+    def _stop_worker(self, worker: WorkerState) -> StopWorker:
         worker.state = STOPPING
-        self._effects.append(StopWorker(worker.number))
+        self._relist(worker)
+        return StopWorker(worker.number)
 
-    def started(self, number: int) -> None:
+    def started(self, number: int, takes_bundles: bool = False) -> None:
         """Records that a new worker is ready."""
         worker = self.workers.get(number)
         if worker is None or worker.state != STARTING:
             return
         self._starts_failed = 0
-        worker.state = IDLE
-        self.idle.append(number)
-        self._dispatch()
+        worker.state = SERVING
+        worker.takes_bundles = takes_bundles and self.depth_max > 1 and self.batches_max == inf
+        self._relist(worker)
 
     def died(self, number: int, error: BaseException) -> None:
         """Replaces a dead worker and requeues its batches."""
         worker = self.workers.pop(number, None)
-        if worker is None:
+        if worker is None or worker.state == STOPPING:
             return
-        if worker.state == IDLE:
-            self.idle.remove(number)
         if worker.state == STARTING:
             self._starts_failed += 1
             if self._starts_failed > STARTS_FAILED_MAX:
                 self.on_broken(error)
                 return
-        for index, batch in enumerate(worker.batches.values()):
+        self._stop_worker(worker)
+        self._runs_in_flight -= len(worker.runs)
+        batches = [batch for run in worker.runs for batch in run.batches]
+        for batch in batches:
             batch.solo = True
-            if not index:
-                batch.deaths += 1
-            if batch.deaths > DEATHS_MAX:
-                self._effects.append(Fail(batch, error))
-            else:
-                self._requeue(batch)
-        worker.batches = {}
-        if worker.state != STOPPING:
-            worker.state = DEAD  # it may still be listed in `has_capacity`
-            self._start_worker_if_needed()
-        self._dispatch()
+        if batches:
+            batches[0].deaths += 1
+            if batches[0].deaths > DEATHS_MAX:
+                self._effects.append(Fail(batches.pop(0), error))
+        self._requeue(batches)
+        self._replace_worker()
 
     def on_exited(self, number: int) -> None:
-        """Records that a leaving worker has exited."""
+        """Records that a stopping worker has exited."""
         self.workers.pop(number, None)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def feed_ended(self) -> None:
-        """Records that one of the `feeds` has submitted its last batch."""
-        self.feeds -= 1
-        self._dispatch()
-
     def close(self) -> None:
         """Accepts further batches only from feeds. Workers exit when no work is left."""
         self.closed = True
-        self._dispatch()
 
     def on_broken(self, error: BaseException) -> None:
-        """Fails everything with `error`, because no worker can start."""
-        if self.broken is None:
-            self.broken = error
-            self._drop_all(error)
-
-    def terminate(self, error: BaseException) -> None:
-        """Kills all workers. Running and pending batches fail with `error`."""
-        self.closed = True
-        self.broken = self.broken or error
-        self._drop_all(error)
-
-    def _drop_all(self, error: BaseException) -> None:
-        hires = {effect.number for effect in self._effects if isinstance(effect, StartWorker)}
-        failed = [effect for effect in self._effects if isinstance(effect, Fail)]
-        self._effects.clear()
-        self._effects.extend(failed)
+        """Kills all workers. Running, pending and later batches fail with `error`."""
+        if self.broken is not None:
+            return
+        self.broken = error
+        self._effects = deque(effect for effect in self._effects if isinstance(effect, Fail))
         for worker in self.workers.values():
-            if worker.number not in hires:
-                self._effects.append(Kill(worker.number))
-            self._effects.extend(Fail(batch, error) for batch in worker.batches.values())
+            self._effects.append(Kill(worker.number))
+            self._effects.extend(Fail(batch, error) for run in worker.runs for batch in run.batches)
         self._effects.extend(Fail(batch, error) for batch in self.pending)
         self.workers.clear()
-        self.idle.clear()
-        self.has_capacity.clear()
+        self._idle.clear()
+        self._with_room.clear()
         self.pending.clear()
+
+    def terminate(self, error: BaseException) -> None:
+        """Closes the scheduler, and fails all its work with `error`."""
+        self.close()
+        self.on_broken(error)

@@ -9,7 +9,7 @@ Rejected: a thread per task (one handoff each).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from ftray import system
 from ftray.exceptions import ActorExit
@@ -201,13 +201,14 @@ class Executor:
         else:
             receiver.post(message)
 
-    def answer_queued(self, method: str, result: object) -> None:
-        """Replies with `result` to the queued calls of an actor's method, without running them. From any thread."""
+    def answer_queued(self, answers: Mapping[str, Callable[[], object]]) -> None:
+        """Replies to the queued calls of some of an actor's methods, in order and without running them. `answers` has
+        the function that gives the reply for each of these methods. From any thread."""
         receiver = self._receiver
-        calls = receiver.remove(lambda _, push: isinstance(push, PushActorTask) and push.method == method)
+        calls = receiver.remove(lambda _, push: isinstance(push, PushActorTask) and push.method in answers)
         if receiver.pending:
             receiver.wake()  # the sockets no longer signal the messages read here
         for link, message in calls:
-            self._results.succeed(link, message, result, system.perf_counter(), False)
+            self._results.succeed(link, message, answers[message.method](), system.perf_counter(), False)
         if calls:
             receiver.flush_channels()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextvars
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 from ftray.ids import children_prefix
@@ -17,7 +18,7 @@ class TaskContext:
 
     __slots__ = (
         "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
-        "scope", "task_id", "link", "progress", "is_pool_batch", "is_repeated",
+        "scope", "task_id", "link", "progress", "pool_position", "is_repeated",
     )  # fmt: skip
 
     caller: bytes
@@ -26,8 +27,9 @@ class TaskContext:
     """Set only in a worker: the channel to the task's owner, or None."""
     progress: Any
     """Set only once the task has used its progress (`api/task_progress.py`)."""
-    is_pool_batch: bool
-    """Set only in an actor call that a `multiprocessing.Pool` retries, and that may therefore have progress."""
+    pool_position: Callable[[], int]
+    """Set only in an actor call that a `multiprocessing.Pool` retries, and that may therefore have progress. It
+    makes the running batch the last of the call, and returns its position there."""
     scope: Any
     """Set only in a job with checkpoints: what names the calls that it submits (`checkpoints/keys.py`)."""
 

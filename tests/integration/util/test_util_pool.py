@@ -57,7 +57,7 @@ def turn(x: int, directory: str) -> int:
 
 
 def pids(pool: Pool) -> set[int]:
-    return set(pool._engine.pids.values())
+    return {worker.pid for worker in list(pool._engine.workers.values()) if worker.pid}
 
 
 def test_tasks_run_at_once_in_processes_of_their_own(tmp_path: Path) -> None:
@@ -78,8 +78,9 @@ def test_what_queues_behind_a_long_task_is_done_by_others(tmp_path: Path) -> Non
     with Pool(2) as pool:
         pool.starmap(turn, [(x + 1, str(before)) for x in range(40)], 1)
         known = pool._engine.function(turn)
-        assert known.item_us > 0
+        assert known.item_us < float("inf")
         known.item_us = 50.0  # short, however busy the machine was: batches go ahead
+        known.bundle_max = 8
         assert pool.starmap(turn, [(x, str(after)) for x in range(41)], 1) == list(range(41))
 
 

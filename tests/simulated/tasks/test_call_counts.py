@@ -1,4 +1,4 @@
-"""The Python calls that ftray makes for one task or actor call, in the owner and the worker together.
+"""The Python calls that ftray makes for one task, actor call or item of a pool, in the owner and the worker together.
 
 The simulator makes the count exact. A feature that adds a call to these paths slows down every program, so raise a
 limit only together with a measurement.
@@ -13,6 +13,8 @@ import pytest
 from support.simulation import simulated
 
 import ftray
+from ftray.util import FtrayExecutor
+from ftray.util.multiprocessing import Pool
 
 SOURCE = Path(ftray.__file__).parent
 COUNT = 400
@@ -78,3 +80,17 @@ def test_a_durable_call_makes_few_calls(nodes, limit):
         assert count <= limit, f"{count:.1f} Python calls for each"
 
     measure()
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "limit"), [(Pool, "map", 27), (Pool, "imap", 23), (FtrayExecutor, "map", 69)]
+)
+@simulated(nodes=0, driver_cpus=2, preemption=0.0, latency_ms=0.01)
+def test_an_item_of_a_pool_makes_few_calls(cluster, kind, method, limit):
+    def item_by_item(map_function, count):
+        assert list(map_function(abs, range(count), chunksize=1)) == list(range(count))
+
+    with kind(2) as pool:
+        item_by_item(getattr(pool, method), COUNT)  # Both workers have started after this.
+        count = calls_for_each(item_by_item, getattr(pool, method))
+    assert count <= limit, f"{count:.1f} Python calls for each"

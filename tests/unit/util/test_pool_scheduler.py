@@ -9,6 +9,8 @@ import pytest
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_MAX,
     AHEAD_US,
+    BUNDLE_MAX,
+    BUNDLE_US,
     DEATHS_MAX,
     STARTS_FAILED_MAX,
     Batch,
@@ -35,30 +37,45 @@ def known(item_us: float) -> Function:
     return function
 
 
-def scheduler_of(size: int, batches_max: int | None = None) -> PoolScheduler:
-    scheduler = PoolScheduler(size, batches_max)
+class Scheduler(PoolScheduler):
+    """Remembers the latest run of each batch."""
+
+    def __init__(self, *arguments: int | None) -> None:
+        super().__init__(*arguments)
+        self.run_of: dict[Batch, Run] = {}
+
+    def take_effects(self) -> list[Effect]:
+        effects = list(iter(self.next_effect, None))
+        self.run_of |= {each: run for run in effects if isinstance(run, Run) for each in run.batches}
+        return effects
+
+
+def scheduler_of(size: int, batches_max: int | None = None, takes_bundles: bool = False) -> Scheduler:
+    scheduler = Scheduler(size, batches_max)
     hired = [effect.number for effect in scheduler.take_effects() if isinstance(effect, StartWorker)]
     assert len(hired) == size
     for number in hired:
-        scheduler.started(number)
+        scheduler.started(number, takes_bundles)
     return scheduler
 
 
-def runs(scheduler: PoolScheduler) -> list[tuple[int, int]]:
-    return [(effect.number, effect.batch.index) for effect in scheduler.take_effects() if isinstance(effect, Run)]
+def runs(scheduler: Scheduler) -> list[tuple[int, ...]]:
+    """The worker and the batches of each new run."""
+    found = [effect for effect in scheduler.take_effects() if isinstance(effect, Run)]
+    return [(run.number, *(each.index for each in run.batches)) for run in found]
 
 
 def test_batches_run_in_order_one_for_each_worker() -> None:
     scheduler = scheduler_of(2)
     batches = [batch(index) for index in range(4)]
     for each in batches:
-        scheduler.submit(each)
+        scheduler.submit([each])
     assert runs(scheduler) == [(1, 0), (2, 1)]
-    scheduler.finished(2, batches[1])
+    scheduler.finished(scheduler.run_of[batches[1]])
     assert runs(scheduler) == [(2, 2)]
-    scheduler.finished(2, batches[1])  # said again: it has another batch by now
+    scheduler.finished(scheduler.run_of[batches[1]])  # said again: it has another batch by now
     assert runs(scheduler) == []
-    scheduler.finished(1, batches[0])
+    scheduler.finished(scheduler.run_of[batches[0]])
     assert runs(scheduler) == [(1, 3)]
 
 
@@ -67,17 +84,17 @@ def test_short_ones_go_ahead_as_far_as_they_are_expected_to_be_short() -> None:
     function = known(AHEAD_US / 4)
     batches = [batch(index, function) for index in range(20)]
     for each in batches:
-        scheduler.submit(each)
+        scheduler.submit([each])
     assert runs(scheduler) == [(1, 0), (2, 1), (1, 2), (2, 3), (1, 4), (2, 5), (1, 6), (2, 7)]
-    scheduler.finished(1, batches[0])
+    scheduler.finished(scheduler.run_of[batches[0]])
     assert runs(scheduler) == [(1, 8)]
     unknown = scheduler_of(1)
     for index in range(3):
-        unknown.submit(batch(index))
+        unknown.submit([batch(index)])
     assert runs(unknown) == [(1, 0)]
     tiny = scheduler_of(1)
     for index in range(1000):
-        tiny.submit(batch(index, known(1.0)))
+        tiny.submit([batch(index, known(1.0))])
     assert len(runs(tiny)) == AHEAD_MAX
 
 
@@ -86,19 +103,65 @@ def test_what_is_behind_a_long_one_comes_back_in_order() -> None:
     function = known(1.0)
     batches = [batch(index, function) for index in range(8)]
     for each in batches:
-        scheduler.submit(each)
+        scheduler.submit([each])
     assert [index for number, index in runs(scheduler) if number == 1] == [0, 2, 4, 6]
     late = batch(8, known(1e9))
-    scheduler.submit(late)
+    scheduler.submit([late])
     for index in (2, 4, 6):
-        scheduler.on_returned(1, batches[index])
+        scheduler.on_returned(scheduler.run_of[batches[index]])
     assert function.item_us == AHEAD_US
     assert runs(scheduler) == []  # it is not thought to be short any more
-    scheduler.on_returned(1, batches[2])  # said again
+    scheduler.on_returned(scheduler.run_of[batches[2]])  # said again
     for index in (1, 3, 5, 7):
-        scheduler.finished(2, batches[index])
+        scheduler.finished(scheduler.run_of[batches[index]])
     assert runs(scheduler) == [(2, 2)]
     assert [each.index for each in scheduler.pending] == [4, 6, 8]
+
+
+@pytest.mark.parametrize(
+    ("item_us", "is_small", "batches_max", "takes_bundles", "largest"),
+    [
+        (1.0, True, None, True, BUNDLE_MAX),
+        (BUNDLE_US / 5, True, None, True, 5),
+        (1.0, False, None, True, 1),
+        (1.0, True, 10_000, True, 1),
+        (1.0, True, None, False, 1),
+    ],
+)
+def test_bundles_grow_only_for_short_and_small_batches(item_us, is_small, batches_max, takes_bundles, largest) -> None:
+    scheduler = scheduler_of(1, batches_max, takes_bundles)
+    function = known(item_us)
+    scheduler.submit(batch(index, function) for index in range(3_000))
+    sizes = []
+    while sent := scheduler.take_effects():
+        for run in sent:
+            sizes.append(len(run.batches))
+            run.is_small = is_small
+            scheduler.finished(run)
+    assert (sizes[0], max(sizes), sum(sizes)) == (1, largest, 3_000)
+
+
+def test_nothing_overtakes_the_rest_of_a_bundle_that_ends_early() -> None:
+    scheduler = scheduler_of(1, takes_bundles=True)
+    function = Function(None, True, 1.0, 4)
+    scheduler.submit(batch(index, function) for index in range(8))
+    first, second = scheduler.take_effects()
+    assert [each.index for each in scheduler.narrow(first, 1, 2)] == [0]
+    scheduler.finished(first)
+    assert runs(scheduler) == []
+    scheduler.on_returned(second)
+    assert runs(scheduler) == [(1, 2, 3, 4, 5), (1, 6, 7)]
+
+
+def test_a_closed_pool_keeps_an_idle_worker_for_batches_that_may_come_back() -> None:
+    scheduler = scheduler_of(2)
+    scheduler.submit(batch(index, known(1.0)) for index in range(3))
+    scheduler.close()
+    _, other, behind = scheduler.take_effects()
+    scheduler.finished(other)
+    assert scheduler.take_effects() == []
+    scheduler.on_returned(behind)
+    assert runs(scheduler) == [(2, 2)]
 
 
 def test_how_long_calls_take_is_learnt() -> None:
@@ -118,7 +181,7 @@ def test_a_killer_convicts_itself() -> None:
     function = known(1.0)
     batches = [batch(index, function) for index in range(3)]  # the last one kills
     for each in batches:
-        scheduler.submit(each)
+        scheduler.submit([each])
     number = 1
     rest = set(range(3))
     alive = 3
@@ -134,7 +197,7 @@ def test_a_killer_convicts_itself() -> None:
                 scheduler.started(number)
         else:
             assert len(sent) == 1  # alone, after the first death
-            scheduler.finished(number, batches[sent[0]])
+            scheduler.finished(scheduler.run_of[batches[sent[0]]])
             rest.discard(sent[0])
             alive -= 1
     assert not rest
@@ -142,8 +205,8 @@ def test_a_killer_convicts_itself() -> None:
 
 
 def test_a_batch_waits_for_a_worker_that_has_started() -> None:
-    scheduler = PoolScheduler(1)
-    scheduler.submit(batch())
+    scheduler = Scheduler(1)
+    scheduler.submit([batch()])
     assert scheduler.take_effects() == [StartWorker(1)]
     scheduler.started(1)
     assert runs(scheduler) == [(1, 0)]
@@ -153,8 +216,8 @@ def test_a_lost_batch_goes_first_on_another_worker_and_fails_in_the_end() -> Non
     scheduler = scheduler_of(1)
     killer = batch(0)
     other = batch(1)
-    scheduler.submit(killer)
-    scheduler.submit(other)
+    scheduler.submit([killer])
+    scheduler.submit([other])
     number = 1
     for _ in range(DEATHS_MAX):
         scheduler.take_effects()
@@ -174,8 +237,8 @@ def test_an_idle_worker_that_dies_is_replaced_and_gets_nothing() -> None:
     scheduler = scheduler_of(2)
     scheduler.died(1, DEATH)
     assert scheduler.take_effects() == [StartWorker(3)]
-    scheduler.submit(batch(0))
-    scheduler.submit(batch(1))
+    scheduler.submit([batch(0)])
+    scheduler.submit([batch(1)])
     assert runs(scheduler) == [(2, 0)]
     scheduler.started(3)
     assert runs(scheduler) == [(3, 1)]
@@ -184,10 +247,10 @@ def test_an_idle_worker_that_dies_is_replaced_and_gets_nothing() -> None:
 def test_a_worker_leaves_after_its_last_batch() -> None:
     scheduler = scheduler_of(1, batches_max=1)
     first = batch(0)
-    scheduler.submit(first)
-    scheduler.submit(batch(1))
+    scheduler.submit([first])
+    scheduler.submit([batch(1)])
     scheduler.take_effects()
-    scheduler.finished(1, first)
+    scheduler.finished(scheduler.run_of[first])
     assert scheduler.take_effects() == [StopWorker(1), StartWorker(2)]
     scheduler.started(2)
     assert runs(scheduler) == [(2, 1)]
@@ -200,16 +263,16 @@ def test_close_finishes_the_work_and_lets_everybody_leave() -> None:
     three = batch(2)
     scheduler.feeds = 1
     for each in (one, two):
-        scheduler.submit(each)
+        scheduler.submit([each])
     scheduler.take_effects()
     scheduler.close()
-    scheduler.finished(1, one)
+    scheduler.finished(scheduler.run_of[one])
     assert scheduler.take_effects() == []  # a feed may have more
-    scheduler.submit(three)
-    scheduler.feed_ended()
+    scheduler.submit([three])
+    scheduler.feeds -= 1
     assert runs(scheduler) == [(1, 2)]
-    scheduler.finished(2, two)
-    scheduler.finished(1, three)
+    scheduler.finished(scheduler.run_of[two])
+    scheduler.finished(scheduler.run_of[three])
     assert sorted(effect.number for effect in scheduler.take_effects() if isinstance(effect, StopWorker)) == [1, 2]
     scheduler.on_exited(1)
     assert not scheduler.over
@@ -218,9 +281,9 @@ def test_close_finishes_the_work_and_lets_everybody_leave() -> None:
 
 
 def test_without_a_worker_that_starts_everything_fails() -> None:
-    scheduler = PoolScheduler(1)
+    scheduler = Scheduler(1)
     waiting = batch()
-    scheduler.submit(waiting)
+    scheduler.submit([waiting])
     for number in range(1, STARTS_FAILED_MAX + 1):
         scheduler.take_effects()
         scheduler.died(number, DEATH)
@@ -228,7 +291,7 @@ def test_without_a_worker_that_starts_everything_fails() -> None:
     scheduler.died(STARTS_FAILED_MAX + 1, DEATH)
     assert scheduler.take_effects() == [Fail(waiting, DEATH)]
     late = batch()
-    scheduler.submit(late)
+    scheduler.submit([late])
     assert scheduler.take_effects() == [Fail(late, DEATH)]
 
 
@@ -236,13 +299,13 @@ def test_terminate_drops_what_runs_and_what_waits() -> None:
     scheduler = scheduler_of(1)
     running = batch(0)
     waiting = batch(1)
-    scheduler.submit(running)
-    scheduler.submit(waiting)
+    scheduler.submit([running])
+    scheduler.submit([waiting])
     scheduler.take_effects()
     scheduler.terminate(DEATH)
     assert set(scheduler.take_effects()) == {Kill(1), Fail(running, DEATH), Fail(waiting, DEATH)}
     assert scheduler.over
-    scheduler.finished(1, running)
+    scheduler.finished(scheduler.run_of[running])
     scheduler.died(1, DEATH)
     assert scheduler.take_effects() == []
 
@@ -250,10 +313,10 @@ def test_terminate_drops_what_runs_and_what_waits() -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
     rng = random.Random(seed)
-    scheduler = PoolScheduler(rng.randint(1, 4), rng.choice([None, 1, 3]))
+    scheduler = Scheduler(rng.randint(1, 4), rng.choice([None, 1, 3]))
     hired: set[int] = set()
     functions = [Function(None, True), known(1.0), known(AHEAD_US / 3)]
-    running: dict[int, list[Batch]] = {}
+    running: dict[int, list[Run]] = {}
     leaving: set[int] = set()
     ends: dict[int, int] = {}
     order: list[int] = []
@@ -268,11 +331,12 @@ def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
         elif isinstance(effect, Run):
             queue = running.setdefault(effect.number, [])
             assert effect.number not in leaving
-            assert not any(effect.batch in other for other in running.values())
-            assert not queue or not (effect.batch.solo or any(each.solo for each in queue))
-            queue.append(effect.batch)
-            if effect.batch.index not in order:
-                order.append(effect.batch.index)
+            in_flight = {each for other in running.values() for run in other for each in run.batches}
+            assert in_flight.isdisjoint(effect.batches)
+            queue.append(effect)
+            at_worker = [each for run in queue for each in run.batches]
+            assert len(at_worker) == 1 or not any(each.solo for each in at_worker)
+            order.extend(each.index for each in effect.batches if each.index not in order)
         elif isinstance(effect, StopWorker):
             assert not running.get(effect.number)
             leaving.add(effect.number)
@@ -284,19 +348,21 @@ def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
         busy = sorted(number for number, queue in running.items() if queue)
         if kind < 0.4 and hired:
             number = hired.pop()
-            scheduler.started(number)
+            scheduler.started(number, rng.random() < 0.8)
         elif kind < 0.7 and busy:
             number = rng.choice(busy)
-            done = running[number].pop(0)
-            end(done)
-            scheduler.finished(number, done)
-            scheduler.measured(done, rng.choice([0.5, 10.0, 3 * AHEAD_US]))
+            run = running[number].pop(0)
+            last = rng.randrange(len(run.batches))
+            for done in scheduler.narrow(run, last, last + 1) + run.batches:
+                end(done)
+            assert scheduler.finished(run)
+            scheduler.measured(done, rng.choice([0.5, 0.5, 10.0, 3 * AHEAD_US]))
         elif kind < 0.8 and busy:
             number = rng.choice(busy)
             queued = running[number][1:]
             running[number] = running[number][:1]
             for each in queued:
-                scheduler.on_returned(number, each)
+                scheduler.on_returned(each)
         elif kind < 0.85 and busy:
             number = rng.choice(busy)
             del running[number]
@@ -306,9 +372,11 @@ def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
             scheduler.on_exited(number)
 
     for _ in range(200):
-        if submitted < 40 and rng.random() < 0.5:
-            scheduler.submit(batch(submitted, rng.choice(functions)))
-            submitted += 1
+        if submitted < 100 and rng.random() < 0.5:
+            function = rng.choice([*functions, Function(None, True, 1.0, 4)])
+            for _ in range(rng.choice([1, 1, 9])):
+                scheduler.submit([batch(submitted, function)])
+                submitted += 1
         step()
         for effect in scheduler.take_effects():
             carry_out(effect)
