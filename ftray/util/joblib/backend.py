@@ -15,9 +15,11 @@ trip per batch. Users who want this can register and select the backend inside t
 
 from __future__ import annotations
 
+import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import contextmanager
 from copy import copy
 from typing import Any
 
@@ -33,6 +35,8 @@ from ftray.worker.runtime.user_calls import SeparateCalls
 
 SHARED_BYTES_MIN = 1 << 20
 """Arrays of at least this size are stored once for all batches."""
+SHORT_LOOP_S = 0.2
+"""For so long, a `Parallel` call waits for its batches without polling."""
 
 
 class _Place:
@@ -97,6 +101,35 @@ class _Shared:
         return batch, list(refs)
 
 
+class _Batches:
+    """The unfinished batches of one `Parallel` call. `over` is set while there are none, or once one has failed."""
+
+    def __init__(self) -> None:
+        self.over = threading.Event()
+        self.over.set()
+        self._lock = threading.Lock()
+        self._count = 0
+        self._has_failed = False
+
+    def add(self, future: Future[Any], callback: Callable[[Any], Any]) -> None:
+        self._change(1)
+        future.add_done_callback(callback)  # This one submits the next batch, so it comes first.
+        future.add_done_callback(self._on_done)
+
+    def _on_done(self, future: Future[Any]) -> None:
+        if future.cancelled() or future.exception() is not None:
+            self._has_failed = True
+        self._change(-1)
+
+    def _change(self, count: int) -> None:
+        with self._lock:
+            self._count += count
+            if self._count and not self._has_failed:
+                self.over.clear()
+            else:
+                self.over.set()
+
+
 class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs joblib batches as tasks. `remote_args` (or `ray_remote_args`) are their `@ftray.remote` options."""
 
@@ -120,6 +153,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self._executor: FtrayExecutor | None = None
         self._shared = _Shared()
         self._shares_arrays = True
+        self._batches: _Batches | None = None
         self.parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -155,6 +189,20 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self._executor = FtrayExecutor(jobs, **self._remote_args)
         return jobs
 
+    def start_call(self) -> None:
+        self._batches = _Batches()
+
+    def stop_call(self) -> None:
+        self._batches = None  # An idle backend can be pickled.
+
+    @contextmanager
+    def retrieval_context(self) -> Iterator[None]:
+        """Waits for a short loop that returns a list, because joblib looks for results only every 10 ms."""
+        batches = self._batches
+        if batches is not None and not self.parallel.return_generator and self.parallel.timeout is None:
+            batches.over.wait(SHORT_LOOP_S)
+        yield
+
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> Future[Any]:
         """Runs a batch and calls `callback` with its future when it is done."""
         executor = self._executor
@@ -163,7 +211,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         batch, arrays = self._shared.pack(func) if self._shares_arrays else (func, [])
         future: Future[Any] = executor.submit(run_batch, batch, *arrays)
         if callback is not None:
-            future.add_done_callback(callback)
+            (self._batches or _Batches()).add(future, callback)
         return future
 
     apply_async = submit
