@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.durable.pickling.actor_state import StateCodec
+from ftray.durable.pickling.set_layouts import DENSE_OBJECTS_MIN
 
 pytestmark = pytest.mark.python_build
 
@@ -52,3 +53,17 @@ def test_a_change_by_setstate_stays():
     board = Forgetful()
     board.sets[0].update(range(3))
     assert reloaded(board).sets == [{1, 2}]
+
+
+def test_each_snapshot_of_a_state_with_many_objects_has_its_own_sets():
+    board = Board()
+    board.names = list(map(str, range(2 * DENSE_OBJECTS_MIN)))
+    codec = StateCodec(Board, 1 << 20, warns=False, replays=True)
+    sizes = set()
+    for _ in range(3):
+        board.sets = [set(range(40))] * 2
+        board.sets[0].add(board.sets[0].pop())
+        data = codec.dump(board)[0]
+        sizes.add(len(data))
+        assert StateCodec(Board, 1 << 20, warns=False).load(data).sets[0].pop() == 1
+    assert len(sizes) == 1

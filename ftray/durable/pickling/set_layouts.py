@@ -22,7 +22,17 @@ from typing import Any
 Layout = tuple[set[Any], list[Any], bytes, bytes, int]
 """A set, its members in order, two flags for each slot (it is in use; its member was removed), and its pop position."""
 
+DENSE_OBJECTS_MIN = 1_000
+DENSE_BYTES_PER_OBJECT = 64
+"""A memo is dense if it has this many objects, and one for each so many bytes of the pickle."""
+
 _WORD_BYTES = ctypes.sizeof(ctypes.c_ssize_t)
+_SLOT_BYTES = 2 * _WORD_BYTES
+_HEAP_BYTE = _WORD_BYTES - 3
+_STATIC_BYTE = 2
+"""The bytes of an address that are seldom zero: for an object on the heap, and for one in the executable."""
+_IS_NOT_ZERO = bytes(byte != 0 for byte in range(256))
+_IS_ALL_ONES = bytes(byte == 255 for byte in range(256))
 _SLOTS_MIN = 8
 _FILLER = 0x1B5E_93A7 << 32
 """The number `_FILLER + n` takes slot n of any table. No member is likely to equal one."""
@@ -49,15 +59,32 @@ def _is_known_interpreter() -> bool:
     return (found.fill, found.used, found.mask, found.hash, found.finger) == (3, 2, _SLOTS_MIN - 1, -1, 4)
 
 
-def layouts_in(pickler: pickle.Pickler) -> list[Layout]:
-    """Returns the layouts of the sets that a pickler has written. It calls no hook for a set, but memoizes each."""
-    was_collecting = gc.isenabled()
-    gc.disable()  # The copy of the memo has a new tuple for each object of the state.
-    try:
-        return _layouts_of([value for _, value in pickler.memo.copy().values() if type(value) is set])
-    finally:
-        if was_collecting:
-            gc.enable()
+class SetFinder:
+    """Finds the sets that a pickler has written. The pickler calls no reducer for a set, but memoizes each.
+
+    A copy of the memo costs three times as much as pickling its objects. So once a state with sets has a dense memo,
+    `persistent_id` lists the objects instead. That is far cheaper for each, but is also called for every number."""
+
+    def __init__(self) -> None:
+        self.listed: list[Any] = []
+        """The objects of the present pickle, if they are listed. The pickler's user empties it."""
+
+    def layouts_in(self, pickler: pickle.Pickler, size_bytes: int) -> list[Layout]:
+        was_collecting = gc.isenabled()
+        gc.disable()  # The copy of the memo has a new tuple for each object of the state.
+        try:
+            return _layouts_of(self._sets_in(pickler, size_bytes))
+        finally:
+            if was_collecting:
+                gc.enable()
+
+    def _sets_in(self, pickler: Any, size_bytes: int) -> Iterable[set[Any]]:
+        if self.listed:
+            return {id(value): value for value in self.listed if type(value) is set}.values()
+        memo = pickler.memo.copy()
+        if len(memo) > max(DENSE_OBJECTS_MIN, size_bytes // DENSE_BYTES_PER_OBJECT):
+            pickler.persistent_id = self.listed.append  # It returns None, so the pickle stays the same.
+        return [value for _, value in memo.values() if type(value) is set]
 
 
 def _layouts_of(sets: Iterable[set[Any]]) -> list[Layout]:
@@ -65,21 +92,35 @@ def _layouts_of(sets: Iterable[set[Any]]) -> list[Layout]:
     layouts = []
     for each in sets if _is_known_interpreter() else ():
         header = _SetObject.from_address(id(each))
-        if header.fill == header.used <= 1 and header.mask < _SLOTS_MIN and not header.finger:
+        fill = header.fill
+        removed_count = fill - len(each)
+        if fill <= 1 and not removed_count and header.mask < _SLOTS_MIN and not header.finger:
             continue
         # The expression has no call, so no other thread can resize the table while it is evaluated.
-        table = header.table[: (header.mask + 1) * 2 * _WORD_BYTES]
-        removed = _removed_slots(table) if header.fill > header.used else b""
-        layouts.append((each, list(each), _used_slots(table), removed, header.finger))
+        table = header.table[: (header.mask + 1) * _SLOT_BYTES]
+        removed = _removed_slots(table, removed_count) if removed_count else b""
+        layouts.append((each, list(each), _used_slots(table, fill), removed, header.finger))
     return layouts
 
 
-def _used_slots(table: bytes) -> bytes:
-    return bytes(map(bool, memoryview(table).cast("l")[::2]))
+def _used_slots(table: bytes, count: int) -> bytes:
+    """Flags the `count` slots that have an address. One or two of its bytes usually tell, as the count proves."""
+    flags = table[_HEAP_BYTE::_SLOT_BYTES].translate(_IS_NOT_ZERO)
+    if flags.count(1) == count:
+        return flags
+    static = table[_STATIC_BYTE::_SLOT_BYTES].translate(_IS_NOT_ZERO)
+    flags = (int.from_bytes(flags) | int.from_bytes(static)).to_bytes(len(flags))
+    return flags if flags.count(1) == count else bytes(map(bool, memoryview(table).cast("l")[::2]))
 
 
-def _removed_slots(table: bytes) -> bytes:
-    return bytes(map((-1).__eq__, memoryview(table).cast("l")[1::2]))
+def _removed_slots(table: bytes, count: int) -> bytes:
+    """Flags the `count` slots whose hash is -1. It compares byte after byte, until only so many are left."""
+    flags = -1
+    for offset in reversed(range(_WORD_BYTES, _SLOT_BYTES)):
+        flags &= int.from_bytes(table[offset::_SLOT_BYTES].translate(_IS_ALL_ONES))
+        if flags.bit_count() == count:
+            break
+    return flags.to_bytes(len(table) // _SLOT_BYTES)
 
 
 def restore_layout(loaded: set[Any], members: list[Any], used: bytes, removed: bytes, finger: int) -> None:

@@ -24,7 +24,7 @@ from typing import Any
 from ftray.durable.pickling.background import is_asyncio_primitive
 from ftray.durable.pickling.memory_table import TABLE, Loss, MemoryTable
 from ftray.durable.pickling.sentinels import Sentinels
-from ftray.durable.pickling.set_layouts import layouts_in
+from ftray.durable.pickling.set_layouts import SetFinder
 from ftray.exceptions import SerializationError
 from ftray.serialization.libraries import data_classes
 from ftray.serialization.pickler import ValuePickler, context
@@ -113,6 +113,7 @@ class StatePickler(ValuePickler):
         self._reducers: dict[type, Reducer | None] = {Call: None}
         """The reducer of each type. None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
+        self._sets = SetFinder()
         self._extras = True
         self._has_extras = False
         self.reduce_class: Callable[[bytes], Any] = lambda pickled: (pickle.loads, (pickled,))
@@ -176,7 +177,7 @@ class StatePickler(ValuePickler):
         sink = self._sink
         if not any(type(part) is bytes and NEW_SET in part for part in state):
             return []
-        layouts = layouts_in(self)
+        layouts = self._sets.layouts_in(self, sum(map(len, state)))
         sink.parts = []
         try:
             if layouts:
@@ -193,6 +194,7 @@ class StatePickler(ValuePickler):
         self.memo = self._first_memo  # `clear_memo` keeps the table at the largest size it ever had
         self.globals_ref.clear()
         self._cells.clear()
+        self._sets.listed.clear()
         self._table.clear()
 
     def _keeps_extra(self, value: Any, what: str) -> bool:
