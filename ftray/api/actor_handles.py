@@ -188,11 +188,12 @@ class ActorMethod(Method[P, R]):
         `idempotency_key` (str of at most 1,000 characters) is for durable actors. Of all calls with the same key, from
         any caller, only the first runs. The others get its result.
         """
-        facts = self._handle._ftray_facts
+        handle = self._handle
+        facts = handle._ftray_facts
         key: Any = options.get("idempotency_key")
         is_common_key = type(key) is str and 0 < len(key) <= IDEMPOTENCY_KEY_CHARS_MAX and key.isascii()
         if is_common_key and len(options) == 1 and facts.durable:  # Every keyed call pays for this method.
-            return ActorMethod(self._handle, self._method, key)
+            return ActorMethod(handle, self._method, key)
         check_options(options, METHOD_OPTIONS, f"the method {self._method.name}")
         if key and not facts.durable:
             raise UsageValueError(
@@ -203,7 +204,7 @@ class ActorMethod(Method[P, R]):
         if group is not None and group not in facts.groups:
             raise unknown_group(group, f"{facts.class_name}.{self._method.name}", facts.groups)
         key = str.__str__(key or self._idempotency_key)  # A subclass, such as an enum, counts by its characters.
-        return ActorMethod(self._handle, self._method.with_options(options, self._handle), key)
+        return ActorMethod(handle, self._method.with_options(options, handle), key)
 
     def __reduce__(self) -> tuple[Any, ...]:
         facts = self._method.resolved_facts(self._handle)

@@ -75,10 +75,9 @@ class KeyedCalls:
     def on_staged(self, with_refs: list[Call]) -> Refs:
         """Takes the result of `count_references`. Returns what to release after the next commit. Under the lock."""
         replies = self._replies
-        if replies.expired_count and not self._warned:
+        replies.has_news = False
+        if replies.has_expired and not self._warned:
             self._warn_of_expiry()
-        if not (with_refs or replies.released):
-            return []
         unused = [ref for key in replies.released for ref in self._refs.pop(key, ())]
         replies.released.clear()
         for call in with_refs:

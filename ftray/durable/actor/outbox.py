@@ -153,6 +153,8 @@ class Outbox:
             self._matcher.match(task, payload)
 
     def results_of_earlier_run(self, task: TaskRecord, payload: bytes) -> Any:
+        if not self.earlier_results.refs:
+            return None
         results = self.earlier_results.for_repeated(task, payload)
         return results[0] if len(results) == 1 else results or None
 

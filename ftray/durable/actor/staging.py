@@ -135,14 +135,13 @@ class Stager:
         rows = None if state is None else self._codec.rows.take_changes()
         if rows is not None:
             self._row_references.count(rows)
-        has_keys = bool(self._calls.batch_keys)
-        keyed_with_refs = self._keyed.count_references() if has_keys else []
-        if references.due:
-            references.secure(outbox.logic.unfinished, outbox.review_soon)
         reply_refs: list[Any] = []
         for call in calls:
             if call.refs:
                 reply_refs += call.refs
+        keyed_with_refs = self._keyed.count_references() if reply_refs else []
+        if references.due:
+            references.secure(outbox.logic.unfinished, outbox.review_soon)
         if reply_refs or commits.registering:
             commits.keep(reply_refs)
         self._receiver.flush_output()
@@ -161,7 +160,7 @@ class Stager:
                 self._log.clear_blame(cleared)
             outbox.stage(plan)
             self._calls.stage()
-            if has_keys:
+            if keyed_with_refs or self._calls.keyed.has_news:
                 commits.release(self._keyed.on_staged(keyed_with_refs))
             commits.commit()
             if self._runtime.released:

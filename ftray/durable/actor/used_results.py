@@ -183,7 +183,8 @@ class UsedResults:
         """Drops the records of the tasks that no incarnation will submit again."""
         self._tracked.new_actors.clear()
         for task in [x for x in self._tracked.ended.values() if x.task_id not in self._unfinished]:
-            self._records.remove(task.task_id)
+            if self._records.items:
+                self._records.remove(task.task_id)
             self._settle(task)
             if task.is_passed:
                 self._commits.on_committed(partial(_mark_committed, task))

@@ -299,8 +299,7 @@ class CallTable(Generic[C]):
                 if self.awaiting_resend:
                     self._stage_awaiting(call)
         if self.batch_keys:
-            for key, call in self.batch_keys.items():
-                self.keyed.add(key, call.message.method, call.message.num_returns, call.reply, call.key)
+            self.keyed.add(self.batch_keys)
             self.batch_keys.clear()
         self.staged += self.batch
         self.batch = []

@@ -15,16 +15,25 @@ the arguments of a repetition (they often contain the time).
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Mapping
 from hashlib import blake2b
+from typing import Protocol
 
 from ftray.durable.log.records import DurableLog, KeyedReply, Reply, size_of
 from ftray.ids import CallKey
+from ftray.wire.messages import PushActorTask
 
 KEYS_DEFAULT = 1_000_000
 REPLIES_BYTES_DEFAULT = 256 << 20
 SMALL_BYTES = 128
 """A single value up to this size, without references, lasts as long as its key."""
 STORED_KEY_BYTES = 20
+
+
+class AnsweredCall(Protocol):
+    message: PushActorTask
+    key: CallKey
+    reply: bytes | Reply
 
 
 def stored_key(key: str) -> bytes:
@@ -57,35 +66,52 @@ class KeyedReplies:
         self._counted_bytes = 0
         self.released: list[bytes] = []
         """The keys of the replies with references that were dropped. The shell empties the list."""
-        self.expired_count = 0
-        """The number of keys that this incarnation has dropped."""
+        self.has_expired = False
+        """Whether this incarnation has dropped a key."""
+        self.has_news = False
+        """Whether `released` or `has_expired` has changed. The shell resets it."""
         for key in self._order:
             if (reply := items[key].reply) is not None and (type(reply) is not bytes or len(reply) > SMALL_BYTES):
                 self._count(key, reply)
 
-    def add(self, key: bytes, method: str, num_returns: int, reply: bytes | Reply, call_key: CallKey) -> None:
-        """Stores the reply of a call whose method has run, and drops what exceeds the limits."""
-        table = self._table
+    def add(self, calls: Mapping[bytes, AnsweredCall]) -> None:
+        """Stores the replies of calls whose methods have run, by stored key, and drops what exceeds the limits."""
+        stored = self._table.items
         order = self._order
-        self._serial += 1
-        keyed = KeyedReply(self._serial, method, num_returns, reply)
-        if key in table.items:
-            keyed.serial = table.items[key].serial
+        small: dict[bytes, KeyedReply] = {}
+        for key, call in calls.items():
+            reply = call.reply
+            message = call.message
+            self._serial += 1
+            keyed = KeyedReply(self._serial, message.method, message.num_returns, reply)
+            if type(reply) is bytes and len(reply) <= SMALL_BYTES and key not in stored:
+                order.append(key)
+                small[key] = keyed
+            else:
+                self._add_any(key, keyed, call)
+        expired = []
+        while len(order) > self.keys_max:
+            expired.append(oldest := order.popleft())
+            if oldest in self._counted:
+                self._release(oldest)
+        if expired and not self.has_expired:
+            self.has_expired = self.has_news = True
+        self._table.rotate(small, expired)
+
+    def _add_any(self, key: bytes, keyed: KeyedReply, call: AnsweredCall) -> None:
+        """Stores a reply that may count against the budget, or replace the exception of an earlier attempt."""
+        if (former := self._table.items.get(key)) is not None:
+            keyed.serial = former.serial
             self._release(key)
         else:
-            order.append(key)
+            self._order.append(key)
+        reply = call.reply
         if type(reply) is not bytes or len(reply) > SMALL_BYTES:
-            keyed.raised_by = call_key if type(reply) is Reply and reply.mro else b""
+            keyed.raised_by = call.key if type(reply) is Reply and reply.mro else b""
             self._count(key, reply)
             while self._counted_bytes > self._bytes_max and len(self._counted) > 1:
                 self.drop_reply(next(iter(self._counted)))
-        table.set(key, keyed)
-        while len(order) > self.keys_max:
-            oldest = order.popleft()
-            if oldest in self._counted:
-                self._release(oldest)
-            table.remove(oldest)
-            self.expired_count += 1
+        self._table.set(key, keyed)
 
     def _count(self, key: bytes, reply: bytes | Reply) -> None:
         self._counted[key] = size = size_of(reply)
@@ -106,3 +132,4 @@ class KeyedReplies:
         reply = self._table.items[key].reply
         if type(reply) is Reply and reply.refs:
             self.released.append(key)
+            self.has_news = True

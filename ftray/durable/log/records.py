@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Generic, TypeVar
+from operator import attrgetter
+from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
@@ -218,6 +219,7 @@ class Record(msgspec.Struct, array_like=True):
     entries: dict[bytes, bytes | None] | None = None
 
 
+_changes_of = attrgetter("changes")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Record).decode
 
@@ -256,6 +258,20 @@ class Table(Generic[V]):
             self.changes[key] = None
             self._grow(-self._size_of(item) - OVERHEAD_BYTES)
 
+    def rotate(self, added: Mapping[bytes, V], removed: Iterable[bytes]) -> None:
+        """Adds items under new keys, and then removes present ones. It is faster than `set` and `remove` for each."""
+        items = self.items
+        changes = self.changes
+        size_of_item = self._size_of
+        size_bytes = 0
+        for key, item in added.items():
+            items[key] = changes[key] = item
+            size_bytes += size_of_item(item) + OVERHEAD_BYTES
+        for key in removed:
+            changes[key] = None
+            size_bytes -= size_of_item(items.pop(key)) + OVERHEAD_BYTES
+        self._grow(size_bytes)
+
     def apply(self, changes: Mapping[bytes, V | None]) -> None:
         for key, item in changes.items():
             if item is None:
@@ -264,8 +280,9 @@ class Table(Generic[V]):
                 self.set(key, item)
 
     def take(self, whole: bool) -> dict[bytes, V | None]:
+        """Returns what the next record has. Encode it before the table changes again."""
         changes, self.changes = self.changes, {}
-        return {**self.items} if whole else changes
+        return cast("dict[bytes, V | None]", self.items) if whole else changes
 
     def _grow(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
@@ -311,6 +328,8 @@ class DurableLog:
         self.keyed: Table[KeyedReply] = Table(self, _size_of_keyed)
         self.entries: Table[bytes] = Table(self, len)
         """The pickled entries of the `DurableDict`s in `state`. They change only together with it."""
+        self._grouped: tuple[Table[Any], ...] = tuple(getattr(self, name) for name in TableChanges.__struct_fields__)
+        """The tables whose changes a record has in `TableChanges`."""
         self.calls_bytes = self.replies_bytes = self.tables_bytes = 0
         self.tables_changed = False
         self.epoch = 0
@@ -456,12 +475,5 @@ class DurableLog:
         record.entries = self.entries.take(whole)
         if record.keyed or record.entries:
             record.version = VERSION
-        record.tables = TableChanges(
-            self.outgoing.take(whole),
-            self.functions.take(whole),
-            self.early.take(whole),
-            self.begun.take(whole),
-            self.values.take(whole),
-            self.children.take(whole),
-            self.results.take(whole),
-        )
+        if whole or any(map(_changes_of, self._grouped)):
+            record.tables = TableChanges(*[table.take(whole) for table in self._grouped])
