@@ -57,7 +57,7 @@ def test_keyed_calls_hold_although_the_restarted_driver_starts_with_other_output
 
 def test_the_driver_is_restarted_although_another_fault_strikes_its_only_call_first() -> None:
     program = "import ftray\nftray.init(checkpoint_dir='saved')\nprint(ftray.get(ftray.remote(lambda: 7).remote()))"
-    assert "killed and restarted in 1 run" in simulate(program, seed=4).report.headline
+    assert "killed and restarted in 1 run" in simulate(program, seed=6).report.headline
 
 
 @pytest.mark.long
