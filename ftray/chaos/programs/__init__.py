@@ -14,10 +14,12 @@ from __future__ import annotations
 from ftray.chaos.programs.drawing import (
     draw_program,
     transfers_stream,
+    with_cached_puts,
     with_concurrency_groups,
     with_hungry_tasks,
     with_progress,
     with_progress_loops,
+    with_retry_delays,
 )
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.probe import Probe, Reporter, run_program
@@ -30,7 +32,7 @@ from ftray.chaos.programs.verdict import judge, judge_resumed
 
 __all__ = [
     "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "with_hungry_tasks",
-    "with_progress", "with_progress_loops", "render", "expected_values",
+    "with_progress", "with_progress_loops", "with_retry_delays", "with_cached_puts", "render", "expected_values",
     "Probe", "Reporter", "run_program",
     "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_progress", "judge_resumed", "shrink",
 ]  # fmt: skip

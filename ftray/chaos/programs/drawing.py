@@ -62,6 +62,20 @@ def with_concurrency_groups(rng: Random, program: Program) -> Program:
     return Program(program.shape, tuple(steps))
 
 
+def with_retry_delays(rng: Random, program: Program) -> Program:
+    """Lets most calls wait before a retry, some for long enough that a fault or a later step finds them waiting."""
+    steps = list(program.steps)
+    for position, step in enumerate(steps):
+        if isinstance(step, s.Call):
+            steps[position] = replace(step, retry_delay_ms=rng.choice((0, 2, 30, 200)))
+    return Program(program.shape, tuple(steps))
+
+
+def with_cached_puts(program: Program) -> Program:
+    steps = (replace(step, cached=True) if isinstance(step, s.Put) else step for step in program.steps)
+    return Program(program.shape, tuple(steps))
+
+
 def with_hungry_tasks(rng: Random, program: Program) -> Program:
     """Lets some tasks take much of their node's memory, for long enough to be measured."""
     steps = list(program.steps)

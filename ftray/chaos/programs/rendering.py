@@ -136,7 +136,8 @@ class _Renderer:
         match step:
             case s.Put():
                 copies = f", copies={step.copies}" if step.copies > 1 else ""
-                yield f"{names} = ftray.put(mix({step.id}, {step.size}){copies})"
+                cached = ", cached=True" if step.cached else ""
+                yield f"{names} = ftray.put(mix({step.id}, {step.size}){copies}{cached})"
             case s.Call():
                 yield f"{names} = {self._call(step)}"
             case s.Actor():
@@ -356,6 +357,7 @@ def _options_of(call: s.Call) -> dict[str, object]:
         "max_calls": call.max_calls or None,
         "max_task_retries" if call.actor else "max_retries": call.retries,
         "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
+        "retry_delay_s": call.retry_delay_ms / 1000 or None,
         "generator_backpressure_num_objects": call.backpressure or None,
         "copies": call.copies if call.copies > 1 and call.kind != "put_box" else None,
         "timeout_s": call.timeout_ms / 1000 or None,

@@ -27,7 +27,7 @@ _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
         {"durable_dict": False},
         {"checkpoint": False},
     ],
-    s.Put: [{"copies": 1}],
+    s.Put: [{"copies": 1}, {"cached": False}],
     s.Group: [{"wait": False}, {"strategy": "PACK"}],
     s.Prefetch: [{"wait": False}],
     s.Cancel: [{"force": False}, {"recursive": True}],
@@ -47,7 +47,7 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
         changes: list[dict[str, Any]] = [{"sleep_ms": 0}, {"fails": 0, "retry_exceptions": "no"}, {"padding": 0}]
         changes += [{"max_calls": 0}, {"copies": 1}, {"timeout_ms": 0, "hangs": 0}, {"checkpoint": False}]
         changes += [{"memory": 0}, {"priority": 0}, {"heap_percent": 0}, {"concurrency_group": ""}]
-        changes += [{"saves": 0, "saved_bytes": 0, "save_ms": 0}, {"saved_bytes": 0}]
+        changes += [{"saves": 0, "saved_bytes": 0, "save_ms": 0}, {"saved_bytes": 0}, {"retry_delay_ms": 0}]
         changes += [{"saved_keys": 0}, {"saving_calls": 0}]
         if not (step.actor and step.fails):  # the actor's own limit may be none
             changes.append({"retries": None})

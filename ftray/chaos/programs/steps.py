@@ -140,6 +140,7 @@ class _Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="do", tag
 class Put(_Step, frozen=True):
     size: int = SIZE_MIN
     copies: int = 1
+    cached: bool = False
     prefix = "r"
 
 
@@ -189,6 +190,7 @@ class Call(_Step, frozen=True):
     """The number of keys that the saves use in turn; 0 means that they have no key."""
     saving_calls: int = 0
     """The number of calls in the task's batch, each with its own saves; 0 means that the task is not a batch."""
+    retry_delay_ms: int = 0
 
     @property
     def defines(self) -> tuple[str, ...]:

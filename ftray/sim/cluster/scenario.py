@@ -22,10 +22,12 @@ from ftray.chaos.programs import (
     Shape,
     draw_program,
     transfers_stream,
+    with_cached_puts,
     with_concurrency_groups,
     with_hungry_tasks,
     with_progress,
     with_progress_loops,
+    with_retry_delays,
 )
 from ftray.chaos.programs.billing import with_billing
 from ftray.chaos.programs.drills import with_drill
@@ -52,7 +54,7 @@ SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
-    "billing": 0.15, "shuffle": 0.25,
+    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3,
 }  # fmt: skip
 """The share of swarm seeds that have each variation."""
 Variations = dict[str, random.Random]
@@ -188,6 +190,10 @@ def _draw_varied_program(seed: int, shape: Shape, transfers: random.Random | Non
     program = draw_program(random.Random(f"{seed}/program"), shape, transfers, cycles="cycles" in varied)
     if concurrency := varied.get("concurrency"):
         program = with_concurrency_groups(concurrency, program)
+    if delays := varied.get("delays"):
+        program = with_retry_delays(delays, program)
+    if "cached" in varied:
+        program = with_cached_puts(program)
     if hungry := varied.get("hungry"):
         program = with_hungry_tasks(hungry, program)
     if progress := varied.get("progress"):

@@ -48,6 +48,7 @@ _STEP_RANGES = {
     "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64), "copies": (1, 2),
     "timeout_ms": (0, 60_000), "hangs": (0, COUNT_MAX), "checkpoint_every": (0, ALWAYS), "saves": (0, COUNT_MAX),
     "saved_bytes": (0, VALUE_BYTES_MAX), "save_ms": (0, 60_000), "saved_keys": (0, 100), "saving_calls": (0, 100),
+    "retry_delay_ms": (0, 60_000),
 }  # fmt: skip
 _PAYMENT_RANGES = {
     "amount": (1, ALWAYS), "padding": (0, VALUE_BYTES_MAX), "receipt_bytes": (0, VALUE_BYTES_MAX),

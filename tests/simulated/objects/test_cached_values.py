@@ -121,9 +121,11 @@ def test_an_owner_forgets_the_readers_that_have_exited(cluster, tmp_path):
 
 
 @simulated(nodes=0, driver_cpus=1)
-def test_the_mark_changes_no_value(cluster):
+def test_values_of_any_form_load_unchanged_and_are_freed(cluster):
     for value in None, b"x" * STORED, np.arange(8), np.zeros(0), np.ones((200, 300), order="F"):
         for cached in False, True, False:
             assert np.array_equal(ftray.get(ftray.put(value, cached=cached)), value)
+    time.sleep(2)
+    assert not get_core().objects.cache.values
     with pytest.raises(TypeError, match="must be a bool"):
         ftray.put(1, cached="no")

@@ -51,6 +51,7 @@ def test_swarm_seeds_use_each_variation_and_survive_a_file():
     assert {fault.after for fault in faults} >= {"send", "receive"} and any(fault.permanent for fault in faults)
     sources = "".join(render(each.program) for each in drawn[:80])
     assert 'concurrency_group="one"' in sources and ".forget.remote(" in sources
+    assert "retry_delay_s=" in sources and "cached=True" in sources
     for each in drawn[:40]:
         assert scenario_files.scenario_of(Document(scenario_files.encode(each))) == each
 
