@@ -6,9 +6,10 @@ Role: shell. The time leaves out `ftray.init()`, which a script pays once.
 from __future__ import annotations
 
 import importlib
-import multiprocessing
+import multiprocessing.pool
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -17,9 +18,8 @@ import ftray
 from ftray.perf.checks import check
 from ftray.perf.processes import CPUS, pin_to_cpus
 from ftray.perf.protocol import Recorder, Request, load
-
-FORK = multiprocessing.get_context("fork")
-"""The standard library's fastest way to start workers."""
+from ftray.util.executor import FtrayExecutor
+from ftray.util.multiprocessing import Pool
 
 
 @dataclass
@@ -29,6 +29,8 @@ class Run:
     on_ftray: bool
     scale: float
     seconds: float = 0.0
+    fork = multiprocessing.get_context("fork")
+    """The standard library's fastest way to start workers."""
 
     def scaled(self, count: int) -> int:
         return max(2, round(count * self.scale))
@@ -39,10 +41,15 @@ class Run:
         yield
         self.seconds = time.perf_counter() - started
 
+    def pool(self) -> Any:
+        return Pool(CPUS) if self.on_ftray else multiprocessing.pool.Pool(CPUS, context=self.fork)
+
+    def executor(self) -> Executor:
+        return FtrayExecutor(CPUS) if self.on_ftray else ProcessPoolExecutor(CPUS, self.fork)
+
     def map_in_pool(self, method: str, function: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Times a new pool's `map` or `imap`, and checks the results."""
-        pools: Any = importlib.import_module("ftray.util.multiprocessing") if self.on_ftray else FORK
-        with self.timed(), pools.Pool(CPUS) as pool:
+        with self.timed(), self.pool() as pool:
             found = list(getattr(pool, method)(function, items))
         check("the results", found, [function(item) for item in items])
 

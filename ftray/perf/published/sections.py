@@ -38,9 +38,9 @@ def _grouped(rows: Sequence[Row], *groups: str) -> list[Row]:
 EVERYDAY = Section(
     "everyday",
     "Everyday programs on one machine",
-    "These programs run on a forked `multiprocessing` pool or joblib's default backend, and on ftray's replacements "
-    "for them. The time includes the start of the pool and its workers' imports. It leaves out `ftray.init()`, which "
-    "a script pays once and the alternatives do not need.",
+    "These programs run on the standard library's forked pools or joblib's default backend, and on ftray's "
+    "replacements for them. The time includes the start of the pool and its workers' imports. It leaves out "
+    "`ftray.init()`, which a script pays once and the alternatives do not need.",
     everyday.ROWS,
 )
 DASK = Section(
@@ -91,7 +91,7 @@ OPERATIONS = Section(
 SECTIONS = (EVERYDAY, DASK, SORTS, SPOT, RECOVERY, OPERATIONS)
 
 HEADLINES = (
-    ("everyday programs with pools and queues", EVERYDAY.rows, ("multiprocessing", "joblib")),
+    ("everyday programs with pools and queues", EVERYDAY.rows, ("multiprocessing", "concurrent.futures", "joblib")),
     ("Dask's arrays and frames", DASK.rows, ("dask",)),
     ("sorting 2 GB with a store of 400 MB", SORTS.rows, ("ray",)),
     ("recovering from a killed worker or actor", _named(micro.ROWS, "retry restart"), ("ray",)),
