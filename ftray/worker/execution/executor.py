@@ -204,6 +204,8 @@ class Executor:
     def answer_queued(self, answers: Mapping[str, Callable[[], object]]) -> None:
         """Replies to the queued calls of some of an actor's methods, in order and without running them. `answers` has
         the function that gives the reply for each of these methods. From any thread."""
+        if self._deferred.backlogs:
+            return  # Earlier calls wait there, so the replies would be out of order.
         receiver = self._receiver
         calls = receiver.remove(lambda _, push: isinstance(push, PushActorTask) and push.method in answers)
         if receiver.pending:
