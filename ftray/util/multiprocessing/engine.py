@@ -153,7 +153,7 @@ class Engine(CallEngine[Effect]):
             return result.outcome()
         self._progress.on_answered(reply)
         self._finish(run)
-        self._complete(batch, ok, value, took_us)
+        self._on_answer(run, ok, value, took_us)
         return ok, value
 
     def _finish(self, run: Run) -> None:
@@ -345,7 +345,7 @@ class Engine(CallEngine[Effect]):
 
     def _deliver(self, request: Effect, reply: ObjectRef[Any]) -> None:
         if isinstance(request, Run):
-            self._complete(request.batches[0], *self._load(reply))
+            self._on_answer(request, *self._load(reply))
         elif isinstance(request, Report):
             # Only unpickling can be interrupted. It comes first, so that nothing is delivered twice.
             outcomes = [(batch, _unpickled(*pickled)) for batch, pickled in request.done]
@@ -353,9 +353,12 @@ class Engine(CallEngine[Effect]):
                 batch.job.deliver(batch, *outcome)
             self.waiting.notify()
 
-    def _complete(self, batch: Batch, ok: bool, value: Any, took_us: float = 0.0) -> None:
+    def _on_answer(self, run: Run, ok: bool, value: Any, took_us: float) -> None:
         if took_us:
-            self.scheduler.measured(batch, took_us)
+            self.scheduler.measured(run, took_us)
+        self._complete(run.batches[0], ok, value)
+
+    def _complete(self, batch: Batch, ok: bool, value: Any) -> None:
         self._progress.drop(batch)
         if batch.job is not None:
             batch.job.deliver(batch, ok, value)

@@ -36,6 +36,9 @@ from ftray.worker.core import core_or_none
 
 log = logging.getLogger("ftray.util")
 
+RANGE_ITEMS_MIN = 1_000
+"""From this length on, a slice of a range is quicker to send than a list of its numbers."""
+
 RUN = "RUN"
 CLOSE = "CLOSE"
 TERMINATE = "TERMINATE"
@@ -175,9 +178,11 @@ class Pool:
         _check_callable(func)
         if chunksize is not None:
             _check_chunksize(chunksize)
-        items = iterable if isinstance(iterable, range) else list(iterable)  # Its slices are small to send.
+        items = iterable if isinstance(iterable, range) else list(iterable)
         if chunksize is None:
             chunksize = -(-len(items) // (self._processes * 4)) or 1
+        if isinstance(items, range) and chunksize < RANGE_ITEMS_MIN:
+            items = list(items)
         batches = [items[i : i + chunksize] for i in range(0, len(items), chunksize)]
         result = AsyncResult(self, engine, len(batches), False, callback, error_callback)
         if batches:

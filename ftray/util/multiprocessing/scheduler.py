@@ -93,6 +93,8 @@ class Run(Struct, eq=False):
     """The estimated duration. From `AHEAD_US` on, nothing queues behind the run."""
     is_ahead: bool
     """Whether it queues behind another run."""
+    batch_size: int
+    """The number of items in its first batch. No other has more."""
     count: int
     """The number of its batches that have not been requeued, including those that are done."""
     is_small: bool = True
@@ -173,7 +175,7 @@ class PoolScheduler:
             return self._effects.popleft()
         if self.pending:
             return self._next_run()
-        if self._idle and self._is_drained() and not self._may_get_batches_back():
+        if self.closed and self._idle and not self.feeds and not self._may_get_batches_back():
             return self._stop_worker(next(iter(self._idle)))
         return None
 
@@ -225,11 +227,10 @@ class PoolScheduler:
                 return None  # The workers have their next runs, so the bundle can wait for more batches.
         worker = next(iter(self._idle or self._with_room))
         batches = [pending.popleft()]
-        if worker.takes_bundles and len(self._idle) <= 1:
-            # The last batches are shared among the workers, in case they are longer than expected.
-            share = len(pending) // (1 if self.feeds else self.size) + 1
+        if worker.takes_bundles:
+            share = len(pending) // max(1, len(self._idle)) + 1  # The other idle workers get as many.
             self._extend(batches, min(function.bundle_max, BUNDLE_US // batch_us, share))
-        run = Run(worker.number, batches, batch_us * len(batches), bool(worker.runs), len(batches))
+        run = Run(worker.number, batches, batch_us * len(batches), bool(worker.runs), first.size, len(batches))
         worker.runs[run] = run.expected_us
         self._runs_in_flight += 1
         self._relist(worker)
@@ -242,7 +243,7 @@ class PoolScheduler:
             batch = self.pending[0]
             if batch.solo or batch.function is not first.function:
                 return
-            if batch.kind != first.kind or batch.size != first.size:
+            if batch.kind != first.kind or batch.size > first.size:
                 return
             bundle.append(self.pending.popleft())
 
@@ -283,7 +284,7 @@ class PoolScheduler:
             return False
         function = run.batches[0].function
         if worker.takes_bundles and run.is_small and run.expected_us < AHEAD_US and function.keep is not None:
-            fitting = int(BUNDLE_US / (function.item_us * run.batches[0].size))
+            fitting = int(BUNDLE_US / (function.item_us * run.batch_size))
             function.bundle_max = max(1, min(function.bundle_max + run.count, fitting, BUNDLE_MAX))
         else:
             function.bundle_max = 1
@@ -294,10 +295,10 @@ class PoolScheduler:
         self._relist(worker)
         return True
 
-    def measured(self, batch: Batch, took_us: float) -> None:
-        """Records a batch's run time."""
-        function = batch.function
-        item_us = max(took_us / batch.size, 1.0)
+    def measured(self, run: Run, took_us: float) -> None:
+        """Records the mean duration of a run's batches."""
+        function = run.batches[0].function
+        item_us = max(took_us / run.batch_size, 1.0)
         known = function.item_us
         # Adopt a large increase immediately, because other batches would wait behind this function.
         function.item_us = item_us if known == inf or item_us > 4 * known else known + (item_us - known) / 8

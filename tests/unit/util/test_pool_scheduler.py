@@ -141,6 +141,14 @@ def test_bundles_grow_only_for_short_and_small_batches(item_us, is_small, batche
     assert (sizes[0], max(sizes), sum(sizes)) == (1, largest, 3_000)
 
 
+@pytest.mark.parametrize(("count", "expected"), [(2, [(1, 0), (2, 1)]), (5, [(1, 0, 1, 2), (2, 3, 4)])])
+def test_idle_workers_share_a_small_map(count: int, expected: list[tuple[int, ...]]) -> None:
+    scheduler = scheduler_of(2, takes_bundles=True)
+    function = Function(None, True, 1.0, BUNDLE_MAX)
+    scheduler.submit(batch(index, function) for index in range(count))
+    assert runs(scheduler) == expected
+
+
 def test_nothing_overtakes_the_rest_of_a_bundle_that_ends_early() -> None:
     scheduler = scheduler_of(1, takes_bundles=True)
     function = Function(None, True, 1.0, 4)
@@ -167,7 +175,7 @@ def test_a_closed_pool_keeps_an_idle_worker_for_batches_that_may_come_back() -> 
 def test_how_long_calls_take_is_learnt() -> None:
     scheduler = scheduler_of(1)
     function = Function(None, True)
-    ten = Batch(None, 0, 0, function, None, 10)
+    ten = scheduler.take(Batch(None, 0, 0, function, None, 10))
     scheduler.measured(ten, 1_000.0)
     assert function.item_us == 100.0
     scheduler.measured(ten, 1_080.0)
@@ -356,7 +364,7 @@ def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
             for done in scheduler.narrow(run, last, last + 1) + run.batches:
                 end(done)
             assert scheduler.finished(run)
-            scheduler.measured(done, rng.choice([0.5, 0.5, 10.0, 3 * AHEAD_US]))
+            scheduler.measured(run, rng.choice([0.5, 0.5, 10.0, 3 * AHEAD_US]))
         elif kind < 0.8 and busy:
             number = rng.choice(busy)
             queued = running[number][1:]
