@@ -283,7 +283,8 @@ def test_large_arguments_and_results() -> None:
 def test_an_interrupted_wait_leaves_the_pool_whole() -> None:
     code = """
     from ftray.util.multiprocessing import Pool
-    def slow(path):
+    def slow(path, driver_pid):
+        os.kill(driver_pid, signal.SIGINT)
         while not os.path.exists(path):
             time.sleep(0.01)
         return 1
@@ -292,13 +293,9 @@ def test_an_interrupted_wait_leaves_the_pool_whole() -> None:
         pool = Pool(1)
         path = os.path.join(d, "go")
         pool.apply(os.getpid)
-        def once(*_):
-            signal.signal(signal.SIGINT, signal.SIG_IGN)  # the test may send another one before it sees the answer
-            raise KeyboardInterrupt
-        signal.signal(signal.SIGINT, once)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
-            threading.Timer(0.0, lambda: say("waiting")).start()
-            pool.apply(slow, (path,))
+            pool.apply(slow, (path, os.getpid()))
         except KeyboardInterrupt:
             say("interrupted")
         open(path, "w").close()
@@ -307,14 +304,7 @@ def test_an_interrupted_wait_leaves_the_pool_whole() -> None:
     ftray.shutdown()
     """
     with Driver(code) as driver:
-        driver.wait_for("waiting")
-
-        def interrupted() -> bool:
-            if "interrupted" not in driver.out:
-                driver.signal(signal.SIGINT)
-            return "interrupted" in driver.out
-
-        wait_until(interrupted)
+        driver.wait_for("interrupted")
         driver.wait_for("got [1, 2]")
         assert driver.finish() == 0, driver.dump()
         driver.check_clean()
