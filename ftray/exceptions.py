@@ -653,7 +653,7 @@ class ObjectReconstructionFailedLineageEvictedError(ObjectReconstructionFailedEr
 class AttemptsDifferError(ObjectReconstructionFailedError):
     """Parts of two different attempts would be combined. Make the task deterministic, for example with a seed as an
     argument; keep its results with `copies=2`; or set `accept_differences=True` if its values are independent samples.
-    One `get` of all final results also helps, because ftray can replace those that the program has not read.
+    One `get` of all final results in the process that submitted them also helps, because ftray can replace unread ones.
 
     `function_name` names the task's function or method.
     """

@@ -16,6 +16,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from ftray.wire.messages import INLINE, UNCOMPARED, TaskReturns, Value
+from ftray.wire.values import PARTIAL_MAX
 
 Digests: TypeAlias = dict[int, int]
 """The digests of a task's results, by the index of the return or item."""
@@ -59,7 +60,7 @@ def outcome_of(difference: Difference) -> Outcome:
 
 def are_equal(before: int, now: int) -> bool:
     """Whether two digests prove that their values are equal. A missing digest proves neither this nor a difference."""
-    return before == now > UNCOMPARED
+    return before == now > PARTIAL_MAX
 
 
 def are_different(before: int, now: int) -> bool:
@@ -69,7 +70,7 @@ def are_different(before: int, now: int) -> bool:
 def digest_in(value: Value, data: bytes | bytearray | memoryview) -> int:
     """The digest of a value in a message. Workers leave it to the owner to hash small values."""
     if value.refs:
-        return UNCOMPARED
+        return value.digest or UNCOMPARED
     return value.digest or (xxh3_64_intdigest(data) if value.kind == INLINE else 0)
 
 

@@ -43,8 +43,8 @@ from ftray.ownership.references import ReferenceTable
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import RACING
 from ftray.tasks.streams import item_id, item_index
-from ftray.wire.messages import UNCOMPARED
 from ftray.wire.store_messages import SLICE_TRIMMED
+from ftray.wire.values import PARTIAL_MAX
 
 PRECAUTION_MS = 60_000.0
 
@@ -318,7 +318,7 @@ class Reconstruction:
             self.effects.append(e.FreeValue(location.value_id(object_id), location.node_id))
         if run is not None:
             run.freed.append(object_id)
-            if run.new_digests.get(item_index(object_id, run.task.num_returns)) == UNCOMPARED:
+            if 0 < run.new_digests.get(item_index(object_id, run.task.num_returns), 0) <= PARTIAL_MAX:
                 run.staged.pop(object_id, None)  # The references in its staged value were released with it.
         if object_id in self._entries:
             return  # it has been revived since

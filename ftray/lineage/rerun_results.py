@@ -26,7 +26,7 @@ from ftray.lineage.rollback import Rollback
 from ftray.ownership.objects import FAILED, INLINE, Location, ObjectTable, Resolution
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_id, item_index
-from ftray.wire.messages import UNCOMPARED
+from ftray.wire.values import PARTIAL_MAX
 
 
 class RerunResults:
@@ -77,7 +77,7 @@ class RerunResults:
         if (entry := self._entries.get(item_id(task.task_id, task.num_returns, index))) is not None:
             return entry.state is not FAILED and (entry.state is not INLINE or tracked is not None)
         may_differ = task.num_returns > 0 or not run.digests or are_different(run.digests.get(index, 0), digest)
-        return tracked is not None and bool(tracked.readers) and may_differ and digest > UNCOMPARED
+        return tracked is not None and bool(tracked.readers) and may_differ and digest > PARTIAL_MAX
 
     def on_replayed(self, task: TaskRecord, index: int, value: Resolution, digest: int) -> bool:
         """A rerun has yielded an item. Returns False if the generator is to be closed."""

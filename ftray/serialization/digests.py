@@ -14,14 +14,15 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from cloudpickle import cloudpickle
 from xxhash import xxh3_64
 
-from ftray.serialization.codec import Serialized
-from ftray.wire.values import UNCOMPARED
+from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.pickler import context
+from ftray.wire.values import PARTIAL_MAX, UNCOMPARED
 
 SAMPLE_WINDOWS = 16
 WINDOW_BYTES = 256
@@ -41,6 +42,16 @@ def digest_of(value: Serialized) -> int:
     for chunk in _contents(value):
         digest.update(chunk)
     return digest.intdigest()
+
+
+def partial_digest_of(value: Any, hash_of: Callable[[Serialized], int] = digest_of) -> int:
+    """The digest of a value without its references, whose ids may differ in each attempt. It pickles the value again,
+    because the references also affect the rest of a pickle."""
+    context.omits_refs = True
+    try:
+        return hash_of(serialize(value)) % PARTIAL_MAX
+    finally:
+        context.omits_refs = False
 
 
 def sample_of(value: Serialized) -> int:

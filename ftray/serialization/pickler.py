@@ -41,6 +41,8 @@ class _Context(threading.local):
     """References that this thread has pickled out of band; None outside `noting_pinned`."""
     loader: Callable[..., Any] | None = None
     """Creates the references of the value this thread is deserialising."""
+    omits_refs = False
+    """Whether this thread pickles a value only for its digest, in which all references look the same."""
 
 
 context = _Context()

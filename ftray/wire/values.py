@@ -15,7 +15,9 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Digest = Annotated[int, msgspec.Meta(ge=0)]
 """A hash of a serialized value (`serialization/digests.py`); 0 if none was computed."""
 UNCOMPARED = 1
-"""The digest of a value whose bytes are expected to differ in each attempt, such as one that contains references."""
+"""The digest of a value whose bytes are expected to differ in each attempt, such as an item of Ray Data."""
+PARTIAL_MAX = 1 << 32
+"""A digest up to this one leaves out its value's references. It can prove a difference, but no equality."""
 Milliseconds = Annotated[float, msgspec.Meta(ge=0)]
 Amounts = dict[str, Annotated[float, msgspec.Meta(ge=-(2.0**62), le=2.0**62)]]
 """A node's resources. Free ones may be negative."""

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.ids import TASK_ID_BYTES
 from ftray.serialization.codec import serialize
+from ftray.serialization.digests import partial_digest_of
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, FREE
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
-from ftray.wire.values import UNCOMPARED
 from ftray.worker.execution.generators import close_quietly
 from ftray.worker.submission.streams import StreamManager, StreamRecord
 
@@ -71,11 +71,12 @@ class Producer:
         task = self.call.task
         value = serialize(item, f"item {self.index}")
         data = value.to_bytes()
+        digest = partial_digest_of(item) if value.refs else 0
         with core.runtime.lock:
             record = core.streams.records.get(task.task_id)
             if record is not None:
                 object_id = record.head_id if record.head is not None else record.item_id(self.index)
-                sent = Value(INLINE, len(data), digest=UNCOMPARED if value.refs else 0)
+                sent = Value(INLINE, len(data), digest=digest)
                 message = TaskYield(task.task_id, task.attempt, self.index, sent)
                 core.streams.item(message, data, b"", "")
                 if value.refs and object_id in core.runtime.entries:

@@ -32,7 +32,13 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import UsageTypeError
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import ARBITRARY_BYTES_FROM, digest_of, has_arbitrary_bytes, sample_of
+from ftray.serialization.digests import (
+    ARBITRARY_BYTES_FROM,
+    digest_of,
+    has_arbitrary_bytes,
+    partial_digest_of,
+    sample_of,
+)
 from ftray.tasks.streams import Window, item_id
 from ftray.wire.messages import DYNAMIC, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
@@ -312,13 +318,15 @@ class GeneratorRunner:
         if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
             yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
-            if refs or not run.is_compared:
+            if not run.is_compared:
                 yielded.value.digest = UNCOMPARED
+            elif refs:
+                yielded.value.digest = partial_digest_of(item) if runtime.config.compare_attempts else UNCOMPARED
             elif size >= ARBITRARY_BYTES_FROM and has_arbitrary_bytes(serialized):
                 yielded.value.digest = digest_of(serialized)
         else:
             data = b""
-            yielded = self._store(run, index, serialized)
+            yielded = self._store(run, index, item, serialized)
             yielded.value.refs = refs
         if refs and runtime.escapes is not None:
             with runtime.lock:
@@ -356,19 +364,23 @@ class GeneratorRunner:
             runtime.observer.on_item_sent(message)
         return flushes
 
-    def _store(self, run: GeneratorRun, index: int, serialized: Serialized) -> TaskYield:
+    def _store(self, run: GeneratorRun, index: int, item: Any, serialized: Serialized) -> TaskYield:
         """Writes an item to the store, and returns the message about it."""
         message = run.message
         owner = run.link.peer
         config = self._runtime.config
         object_id = item_id(message.task_id, message.num_returns, index)
-        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
-        yielded = TaskYield(message.task_id, message.attempt, index, value, *self._objects.store_report())
+        sample = digest = 0
         if run.is_compared and config.compare_attempts:
             is_small = serialized.size <= config.inline_bytes_max  # Another attempt may send it inline.
-            yielded.sample = digest_of(serialized) if is_small else sample_of(serialized)
+            hash_of = digest_of if is_small else sample_of
+            sample = partial_digest_of(item, hash_of) if serialized.refs else hash_of(serialized)
             if self._objects.needs_digests(message, owner):
-                value.digest = digest_of(serialized)
+                digest = partial_digest_of(item) if serialized.refs else digest_of(serialized)
+        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
+        value.digest = digest
+        yielded = TaskYield(message.task_id, message.attempt, index, value, *self._objects.store_report())
+        yielded.sample = sample
         return yielded
 
     def _on_channel_closed(self, link: Link) -> None:

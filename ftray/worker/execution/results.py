@@ -16,7 +16,7 @@ from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
 from ftray.ids import return_id, value_id_of
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import digest_of
+from ftray.serialization.digests import digest_of, partial_digest_of
 from ftray.serialization.errors import readable, task_error_payload
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
@@ -154,6 +154,9 @@ class ResultWriter:
             reply = TaskReturns(message.task_id, work_us, (), sizes, state.last_task)
             self._replies.send(link, message, reply, b"".join(parts), held)
             return
+        partial_digests = {}
+        if (count > 1 or packed[0].size > limit) and self._objects.needs_digests(message, link.peer):
+            partial_digests = {i: partial_digest_of(results[i]) for i in range(count) if packed[i].refs}
         values: list[Value] = []
         for index, serialized in enumerate(packed):
             refs: tuple[Ref, ...] = ()
@@ -176,6 +179,8 @@ class ResultWriter:
                 values[-1].refs = refs
                 if self._objects.needs_digests(message, link.peer):
                     _add_digests(serialized, values, is_container=index == count)
+        for index, digest in partial_digests.items():
+            values[index].digest = digest
         if kept:
             with runtime.lock:
                 runtime.process_releases()

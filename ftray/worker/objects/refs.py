@@ -22,6 +22,7 @@ from ftray.ids import OBJECT_ID_BYTES, TaskID, from_hex
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.pickler import context as pickling
 from ftray.serialization.pickler import is_noting_pinned
 from ftray.serialization.pointers import is_pointer
 from ftray.wire.messages import Ref
@@ -163,6 +164,8 @@ class ObjectRef(Generic[R_co]):
         objects = self._objects
         if objects is _NO_SESSION:
             return _unbound, (self._id,)
+        if pickling.omits_refs:
+            return tuple, ()
         check_current(self)
         contained = note_ref(self)
         wire = self.wire()

@@ -223,6 +223,41 @@ def test_a_retry_replaces_yielded_returns_unless_one_was_seen(cluster, size):
         get(refs[3])
 
 
+@pytest.mark.parametrize(("differs", "is_read"), [(True, True), (True, False), (False, True)])
+@simulated(nodes=0)
+def test_returns_are_compared_without_the_references_inside_them(cluster, differs, is_read):
+    @ftray.remote(**SPOT, num_returns=2)
+    def deal_with_schema():
+        schema = ftray.put("schema")
+        return [(attempt() * differs, bytes(size), schema) for size in (0, LARGE)]
+
+    node = start(cluster)
+    small, large = deal_with_schema.remote()
+    if is_read:
+        assert get(small)[0] == 0
+    lose(cluster, node, large)
+    if differs and is_read:
+        with pytest.raises(AttemptsDifferError):
+            get(large)
+    else:
+        assert [(number, get(schema)) for number, _, schema in get([small, large])] == [(differs, "schema")] * 2
+
+
+@pytest.mark.parametrize(("differs", "size"), [(True, 0), (True, LARGE), (False, LARGE)])
+@simulated(nodes=1)
+def test_items_are_compared_without_the_references_inside_them(cluster, differs, size):
+    @ftray.remote(retry_exceptions=True)
+    def stream():
+        yield attempt() * differs, bytes(size), ftray.put("schema")
+        time.sleep(1)
+        yield 1 / attempt()
+
+    items = stream.remote()
+    assert get(next(items))[0] == 0
+    rest = ftray.get(next(items), return_exceptions=True)
+    assert isinstance(rest, AttemptsDifferError) if differs else rest == 1
+
+
 @simulated(nodes=0)
 def test_a_successor_compares_with_its_predecessors_digests(cluster):
     @ftray.remote(**STABLE, max_calls=1)
