@@ -180,6 +180,8 @@ class Reconstruction:
     def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded, digests: Digests | None) -> None:
         repeatable = not task.cancelled and (task.actor is None or task.actor.durable is None)
         results = self._results(task, yielded.items) if self.enabled and repeatable else []
+        if self.enabled and repeatable and task.task_id in self.awaited:  # A rollback may need a freed return.
+            results += [x for x in self.awaited[task.task_id] if self._states.is_pending(x) and not self.is_lost(x)]
         if digests is None:
             digests = {item_index(x, task.num_returns): at.digest for x in results if (at := self.last_location(x))}
         packed = pack_digests(digests)

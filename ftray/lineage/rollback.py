@@ -119,11 +119,18 @@ class Rollback:
             is_changed = object_id in plan.changed or object_id[:TASK_ID_BYTES] in plan.readers
             if object_id in tracked.small_inputs and not is_changed:
                 plan.restored[object_id] = tracked.small_inputs[object_id]
+            elif not is_changed and self._is_still_yielding(object_id[:TASK_ID_BYTES]):
+                continue  # A retry yields it again, or the task runs again after its end.
             elif is_changed or self._is_comparable(plan, object_id):
                 freed.append(object_id)
             else:
                 return None
         return freed
+
+    def _is_still_yielding(self, task_id: bytes) -> bool:
+        """Whether the first run of a task that may run again has yielded only some of its returns."""
+        task = self._running(task_id)
+        return task is not None and not task.rerun and task.actor is None and task.num_returns > 1 and may_rerun(task)
 
     def _is_comparable(self, plan: Plan, object_id: bytes) -> bool:
         """Whether a rerun that makes a freed input again would show a difference."""

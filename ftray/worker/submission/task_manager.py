@@ -473,8 +473,8 @@ class TaskManager:
 
     def _after_end(self, task: TaskRecord, yielded: Yielded, error: object, digests: Digests | None = None) -> None:
         logic = self._reconstruction
-        if self._delivered and (delivered := self._delivered.get(task.task_id)) and not delivered.has_samples:
-            digests = delivered.digests
+        if self._delivered:
+            digests = self.delivered_digests(task.task_id) or digests
         if logic.enabled or logic.awaited or logic.early_moves or logic.uses.tasks:
             self._recovery.on_ended(task, yielded, error, digests)
         self.release(task)

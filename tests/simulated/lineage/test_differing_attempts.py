@@ -258,6 +258,23 @@ def test_items_are_compared_without_the_references_inside_them(cluster, differs,
     assert isinstance(rest, AttemptsDifferError) if differs else rest == 1
 
 
+@pytest.mark.parametrize("pause_s", [1, 10], ids=["it has ended", "it still runs"])
+@simulated(nodes=0)
+def test_a_rollback_gets_a_yielded_input_that_was_freed_before_its_task_ended(cluster, pause_s):
+    @ftray.remote(**STABLE, num_returns=2)
+    def deal_slowly():
+        yield bytes(LARGE)
+        time.sleep(pause_s)
+        yield None
+
+    node = start(cluster)
+    left, right = deal.remote()
+    read = ftray.remote(**STABLE)(lambda piece, _: piece[0]).remote(left, deal_slowly.remote()[0])
+    time.sleep(2)
+    lose(cluster, node, read)
+    assert (get(right)[0], get(read)) == (1, 1)
+
+
 @simulated(nodes=0)
 def test_a_successor_compares_with_its_predecessors_digests(cluster):
     @ftray.remote(**STABLE, max_calls=1)
