@@ -78,6 +78,7 @@ def method(*functions: Any, **options: Any) -> Any:
     - `max_task_retries` (int; default: the actor's): how often the call is retried after the actor's process dies.
     - `accept_differences` (bool; default: `False`): as for a task.
     - `retry_exceptions` (bool or list of types; default: `False`): the method's exceptions that also cause a retry.
+      Set `max_task_retries` too, which is 0 for an ordinary actor.
     - `retry_delay_s` (number; default: 0): as for a task, but only after an exception. Later calls run meanwhile.
     - `concurrency_group` (str; default: the default group): one of the actor's `concurrency_groups` to run in.
     - `read_only` (bool; default: `False`): a durable actor saves nothing after such a call. `.options` cannot set this.
