@@ -16,9 +16,9 @@ JOBLIB = System("joblib")
 MODULES = {MULTIPROCESSING.name: "pools", FUTURES.name: "executors", JOBLIB.name: "loops"}
 
 
-def _program(function: str, title: str, alternative: System = MULTIPROCESSING) -> Row:
+def _program(function: str, title: str, alternative: System = MULTIPROCESSING, repeats: int = 3) -> Row:
     program = f"{MODULES[alternative.name]}:{function}"
-    return Row(SUITE, function, title, program, systems=(FTRAY, alternative), repeats=3, timeout_s=300)
+    return Row(SUITE, function, title, program, systems=(FTRAY, alternative), repeats=repeats, timeout_s=300)
 
 
 ROWS = (
@@ -26,7 +26,7 @@ ROWS = (
     _program("imap_integers", "`Pool.imap`, 20,000 integers"),
     _program("imap_records", "`Pool.imap`, 150 lists of 5,000 dicts"),
     _program("map_frames", "`Pool.map`, 60 pandas frames"),
-    _program("map_images", "`Pool.map`, 600 images of 0.8 MB"),
+    _program("map_images", "`Pool.map`, 600 images of 0.8 MB", repeats=1),
     _program("map_generations", "`Pool.map`, 500 rounds of 50 items"),
     _program("starmap_darts", "`Pool.starmap`, estimating pi"),
     _program("imap_lines", "`Pool.imap`, 15,000 lines of JSON"),
@@ -40,6 +40,6 @@ ROWS = (
     _program("short_loops", "30 short `Parallel` loops", JOBLIB),
     _program("long_loop", "`Parallel`, 30,000 short calls", JOBLIB),
     _program("array_windows", "`Parallel`, 400 windows of one array", JOBLIB),
-    _program("queue_items", "10,000 items through a `Queue`"),
+    _program("queue_items", "10,000 items through a `Queue`", repeats=1),
     _program("shared_table", "200 lookups in a large shared dict"),
 )
