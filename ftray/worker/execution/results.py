@@ -137,7 +137,7 @@ class ResultWriter:
         frame_bytes = runtime.config.frame_bytes_max
         # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
         # while the store frees space, would leak the holds of the others.
-        packed = _serialize_all(results)
+        packed = [serialized] if count == 1 else _serialize_all(results)
         sliced: Collection[int] = ()
         if type(message) is PushTask and message.slices in (MAY_SLICE, SLICED):
             from ftray.worker.execution.slicing import slice_returns  # few workers need it
