@@ -393,7 +393,7 @@ class StopActor(Message, tag=71):
     """Let it finish its pending calls."""
     reason: str
     restarts: bool = False
-    """With `graceful`: it finishes only the started calls, and leaves the others to its next incarnation."""
+    """A next incarnation follows. With `graceful`, this one finishes only the started calls."""
     killed: bool = False
     """A user has killed it."""
 

@@ -290,7 +290,7 @@ class ActorManager:
         if left is not None:
             if _once(tracked, "stop", left.incarnation, left.graceful):
                 reason = actor.cause.reason if actor.cause is not None else str(actor.kind)
-                restarts = left.graceful and actor.state in WAITING
+                restarts = actor.state in WAITING
                 killed = actor.kind is DeathKind.KILLED and reason != OUT_OF_SCOPE
                 stop = StopActor(actor.actor_id, left.incarnation, left.graceful, reason, restarts, killed)
                 yield ToNode(left.node_id, stop)

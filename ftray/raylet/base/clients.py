@@ -46,7 +46,7 @@ class KillCause(enum.Enum):
     ROUTINE = enum.auto()
     """The worker is not needed, or its work was cancelled."""
     USER = enum.auto()
-    """A user has killed its actor."""
+    """A user has killed its actor, which ends its objects too. The restart of a durable actor is ROUTINE."""
     MEMORY = enum.auto()
     CRASHED = enum.auto()
     """The worker seems to have died already."""

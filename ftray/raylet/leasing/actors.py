@@ -231,7 +231,8 @@ class Actors:
             actor.stopping = message.reason or "it is no longer needed"
             self._reactor.call_later(CONSTRUCTOR_WAIT_MS, partial(self._kill_if_hosted, actor))
             return
-        self._kill(actor, message.reason or "it was stopped", KillCause.USER if message.killed else KillCause.ROUTINE)
+        ends_objects = message.killed and not (actor.durable and message.restarts)
+        self._kill(actor, message.reason or "it was stopped", KillCause.USER if ends_objects else KillCause.ROUTINE)
 
     def on_fenced(self, reason: str) -> None:
         """Gives up the incarnations that have no worker yet: the GCS has ended them with this node."""
