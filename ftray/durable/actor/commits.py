@@ -97,7 +97,11 @@ class Committer:
                 self._kept.when_confirmed(self._notify)
                 self._runtime.flush()
         if wait and (refs or self.registering):
-            self.wait_until(lambda: not self.registering and self._kept.confirmed())
+            self.wait_until_kept()
+
+    def wait_until_kept(self) -> None:
+        """Waits for the owners of all references that `keep` was given. Not under the lock."""
+        self.wait_until(lambda: not self.registering and self._kept.confirmed())
 
     def release(self, refs: list[Any]) -> None:
         """The next record lacks these kept references."""

@@ -329,6 +329,8 @@ class DurableMode:
         """Whether a read-only call needs nothing in the log. A durable caller must get the same reply each time."""
         if type(call.reply) is not bytes or len(self.calls.batch) > 1 or call.message.key or call.from_log:
             return False
+        if self._outbox.logic.unfinished and self._outbox.has_unstaged_ends():
+            return False
         return not (call.stored_key or self._commits.registering or self._outbox.logic.uncommitted)
 
     def _answer_read(self, call: Call) -> None:

@@ -18,6 +18,7 @@ from ftray import system
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.earlier_results import EarlierResults
 from ftray.durable.actor.early_arguments import EarlyArguments
+from ftray.durable.actor.escaped_results import EscapedResults
 from ftray.durable.actor.matching import CallMatcher
 from ftray.durable.actor.origins import Origins
 from ftray.durable.actor.outcomes import Call
@@ -119,6 +120,7 @@ class Outbox:
         self._used = UsedResults(
             runtime, objects, self._log, commits, kept, self._origins, self._tracked, self.logic.unfinished
         )
+        self.escaped = EscapedResults(runtime, objects, self._log, commits, references, self._tracked, self.logic)
         self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._tracked)
         self.earlier_results.load()
         self.confirmed = False
@@ -203,8 +205,13 @@ class Outbox:
         if self.logic.end(task_id) is not None:
             self._acknowledge([(call.actor_id, call.key)])
             call.item.refs = []
+            if self.escaped.results:
+                self.escaped.forget((task_id,))
         elif self.logic.ended:
             self.review_soon()
+
+    def on_escaped(self, task_id: bytes) -> None:
+        self.escaped.on_escaped(task_id)
 
     def on_cancelled(self, task_id: bytes) -> None:
         """Marks a call as cancelled in the log, because it may end only after the commit of the method that has
@@ -337,7 +344,14 @@ class Outbox:
     @property
     def has_changes(self) -> bool:
         logic = self.logic
-        return bool(logic.uncommitted or logic.ended or logic.withheld or logic.earlier or self._log.begun.items)
+        if logic.uncommitted or logic.ended or logic.withheld or logic.earlier or self._log.begun.items:
+            return True
+        return bool(logic.unfinished) and self.has_unstaged_ends()
+
+    def has_unstaged_ends(self) -> bool:
+        """Whether a method may have read a result that a crash would compute again. Not under the lock."""
+        with self._runtime.lock:  # A result is readable just before its call ends.
+            return bool(self.logic.ended)
 
     def plan(self) -> Plan[Submitted]:
         """Decides what the next commit has, and counts the references in it. Not under the lock."""
@@ -372,6 +386,8 @@ class Outbox:
             self._matcher.reproduced.clear()
         if plan is None:
             return
+        if self.escaped.results:
+            self.escaped.forget(call.task_id for call in plan.finished)
         recorded = self._log.outgoing.items
         refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
         step = self.logic.stage(plan, _describe, self._functions.code_to_save)
@@ -392,6 +408,7 @@ class Outbox:
         self.earlier_results.load(without=self.logic.unfinished)
         with self._runtime.lock:
             self._used.roll_back()
+            self.escaped.forget(self.logic.uncommitted)
             self._matcher.close()
             self._origins.clear()
             for call in self.logic.roll_back():

@@ -128,24 +128,27 @@ class LogReferences:
 
     # --- keeping -----------------------------------------------------------------------------------------------------
 
-    def secure(self, unfinished: Container[bytes], on_ready: Callable[[], None], wait: bool = True) -> None:
-        """Makes the counted objects outlive this process, but for the results of the `unfinished` calls.
+    def secure(self, unfinished: Container[bytes], on_ready: Callable[[], None], wait: bool = True) -> list[bytes]:
+        """Makes the counted objects outlive this process, but for the results of the `unfinished` calls. Returns the
+        calls whose results it has newly left out.
 
         `on_ready` is called under the lock when a value arrives later, and this method should run again. Without
         `wait`, the owners are only reminded: an earlier incarnation has asked them.
         """
+        left_out: list[bytes] = []
         while self._new or self._ready:
             new: Refs = []
             for object_id in self._new:
-                if task_id_of(object_id) in unfinished:
-                    self._results.setdefault(task_id_of(object_id), {})[object_id] = None
+                if (task_id := task_id_of(object_id)) in unfinished:
+                    self._results.setdefault(task_id, {})[object_id] = None
+                    left_out.append(task_id)
                 else:
                     new.append(self._refs[object_id])
             self._new = {}
             self._kept.update(ref.binary() for ref in new)
             if not self._saves_values:
                 self._commits.keep(new, wait)
-                return
+                break
             unsaved = self._request_values(new, on_ready)
             self._commits.keep(new, wait)  # An owner answers in order, so the values that it has are here by now.
             self._children.on_kept(ref for ref in new if task_id_of(ref.binary()) in self._actors)
@@ -154,6 +157,7 @@ class LogReferences:
             for object_id in dict.fromkeys((*unsaved, *ready)):
                 if object_id in self._kept and object_id not in self._log.values.items:
                     self._save(object_id, on_ready, wait)
+        return left_out
 
     def _request_values(self, refs: Refs, on_ready: Callable[[], None]) -> list[bytes]:
         """Returns the objects whose values the log lacks."""

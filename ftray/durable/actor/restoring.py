@@ -7,7 +7,7 @@ must never have two owners:
 
 - The result of an unfinished call, which is submitted again. The exception is a task whose result has left the actor:
   the successor of the crashed process runs it again for its borrowers, so the actor only follows it. Nor is a task
-  submitted whose results the log has recorded (`used_results.py`).
+  submitted whose results the log has recorded (`used_results.py`, `escaped_results.py`).
 - A saved value whose owner does not answer, as after a power cycle.
 
 The log lists the former ids of both, so a state that still has one is read correctly after any number of crashes.
@@ -28,7 +28,7 @@ from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.outgoing_calls import Outgoing
 from ftray.durable.log.records import DurableLog, OutgoingCall, SavedValue
 from ftray.ids import PUT_INDEX, return_ids, task_id_of
-from ftray.ownership.objects import PENDING
+from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import REGISTERED, REGISTERING
 from ftray.serialization.codec import Serialized, deserialize, deserialize_args, serialize
 from ftray.succession.logic.lineage_transfer import make_classes, make_tasks, unpack
@@ -47,7 +47,8 @@ log = logging.getLogger("ftray.durable")
 
 OWNER_WAIT_S = 1.0
 """How long the owners of the log's objects may take to answer. An owner on a silent node would otherwise delay the
-restart until that node is declared dead. After this time its saved values get new ids, and its tasks run again."""
+restart until that node is declared dead. After this time its saved values get new ids, and its tasks run again
+unless the log has recorded their results."""
 POLL_S = 0.002
 
 
@@ -84,6 +85,8 @@ class Restorer:
         self._pinned: list[ObjectRef[Any]] = []
         self._orphans: dict[bytes, ObjectRef[Any]] = {}
         """The saved values whose owners have not answered and that are not put yet, under each of their ids."""
+        self._failed: set[bytes] = set()
+        """The unfinished tasks that have failed at their owner for lack of a retry, and those that depend on them."""
 
     def restore(self) -> None:
         """Afterwards, `renaming_loader` loads any reference in the log. Raises FtrayError."""
@@ -101,7 +104,10 @@ class Restorer:
             self._functions.publish(function_id, "a task of a durable actor", code)
         calls = []
         for task_id, record in records.items():
-            if (recorded := self._follow_recorded(tasks[task_id], record)) is not None:
+            if any(task_id_of(object_id) in self._failed for _, object_id in tasks[task_id].deps):
+                self._failed.add(task_id)
+                calls.append(self._submit(tasks[task_id], record))
+            elif (recorded := self._follow_recorded(tasks[task_id], record)) is not None:
                 calls.append(recorded)
             elif task_id in results and all(map(self._has_owner, results[task_id])):
                 calls.append(self._follow(tasks[task_id], record, results[task_id]))
@@ -133,7 +139,8 @@ class Restorer:
             if system.monotonic() >= deadline_s:
                 log.warning(
                     "a restarting durable actor has waited the limit of %.0f s for the owners of its objects. It goes "
-                    "on with the values that it has saved, under new ids, and submits its unfinished tasks again",
+                    "on with the values that it has saved, under new ids, and submits the unfinished tasks again "
+                    "whose results no other process has",
                     OWNER_WAIT_S,
                 )
                 return
@@ -218,11 +225,12 @@ class Restorer:
         self._end_after(call, results)
         with self._runtime.lock:
             self._outbox.on_submitted(task, call.item.payload)
+            self._outbox.on_escaped(call.task_id)
             self._outbox.on_ended(call.task_id)  # in place of its submission
         return call
 
     def _follow_recorded(self, task: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted] | None:
-        """Takes a task's results from their record, if another durable actor may have used them."""
+        """Takes a task's results from their record, if another process may have used them."""
         if task.task_id not in self._log.results.items:
             return None
         runtime = self._runtime
@@ -231,11 +239,20 @@ class Restorer:
         results = self._outbox.earlier_results.for_restored(task.task_id, new_id)
         if not results:
             return None
+        if (task.actor is not None or not task.has_node_retry) and not self._have_values(results):
+            self._failed.add(task.task_id)
+            return None
         if task_id_of(results[0].binary()) == new_id:
             former = (*record.former, Ref(task.task_id, record.owner, record.endpoint))
             record = msgspec.structs.replace(record, former=former, owner=runtime.worker_id, endpoint=runtime.endpoint)
             task = msgspec.structs.replace(task, task_id=new_id)
         return self._follow(task, record, results)
+
+    def _have_values(self, results: list[ObjectRef[Any]]) -> bool:
+        """Asks for the results of a task that their owner cannot run again, so that it answers at once."""
+        object_ids = [ref.binary() for ref in results]
+        self._objects.wait_while_pending(object_ids)
+        return all(self._runtime.entries[x].state is not FAILED for x in object_ids)
 
     def _submit(self, former: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
         """Submits a call again, withheld until the next commit."""

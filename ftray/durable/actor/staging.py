@@ -127,6 +127,12 @@ class Stager:
             size -= self._large.store(calls[-1])
         if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
             self._make_room(size)
+        reply_refs: list[Any] = []
+        for call in calls:
+            if call.refs:
+                reply_refs += call.refs
+        if reply_refs:  # Before the plan, so that a task behind them either has ended in it or is known to escape.
+            commits.keep(reply_refs, wait=False)
         plan = outbox.plan() if outbox.has_changes else None
         if refs == self._state_refs:
             refs = None
@@ -135,15 +141,12 @@ class Stager:
         rows = None if state is None else self._codec.rows.take_changes()
         if rows is not None:
             self._row_references.count(rows)
-        reply_refs: list[Any] = []
-        for call in calls:
-            if call.refs:
-                reply_refs += call.refs
         keyed_with_refs = self._keyed.count_references() if reply_refs else []
-        if references.due:
-            references.secure(outbox.logic.unfinished, outbox.review_soon)
+        referenced = references.secure(outbox.logic.unfinished, outbox.review_soon) if references.due else ()
+        if outbox.escaped.results:
+            outbox.escaped.record(referenced)
         if reply_refs or commits.registering:
-            commits.keep(reply_refs)
+            commits.wait_until_kept()
         self._receiver.flush_output()
         with self._runtime.lock:
             if state is not None:

@@ -174,8 +174,8 @@ class SavedValue(msgspec.Struct, array_like=True, gc=False):
 
 
 class UsedResult(msgspec.Struct, array_like=True, gc=False):
-    """The returns of a task, on which a call to a durable actor may depend. It has their values or their references,
-    or neither if they could not be kept."""
+    """The returns of a task, on which another process may depend. It has their values or their references, or neither
+    if they could not be kept."""
 
     name: bytes
     """The name by which a repeated method's task is recognised."""

@@ -427,5 +427,7 @@ class Escapes:
         if entry.state is PENDING and object_id not in self._pending:
             self._pending.add(object_id)
             entry.waiters = [*(entry.waiters or ()), self]
+            if self._runtime.outbox is not None:
+                self._runtime.outbox.on_escaped(object_id[:TASK_ID_BYTES])
         elif entry.state is IN_STORE and (object_id[16:] == PUT_INDEX or self._is_irreplaceable(object_id)):
             self.batches.need_copy(object_id)

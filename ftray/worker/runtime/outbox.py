@@ -42,6 +42,9 @@ class CallRecorder(Protocol):
 
     def on_cancelled(self, task_id: bytes) -> None: ...
 
+    def on_escaped(self, task_id: bytes) -> None:
+        """A pending result of this task has been recorded for a successor, which would finish the task."""
+
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
 
