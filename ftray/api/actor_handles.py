@@ -186,7 +186,8 @@ class ActorMethod(Method[P, R]):
         """Returns the method with other options. Raises TypeError, or ValueError (also for an unknown group).
 
         `idempotency_key` (str of at most 1,000 characters) is for durable actors. Of all calls with the same key, from
-        any caller, only the first runs. The others get its result.
+        any caller, only the first runs. The others get its result or error, unless their `retry_exceptions` covers that
+        error.
         """
         handle = self._handle
         facts = handle._ftray_facts

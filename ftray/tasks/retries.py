@@ -42,13 +42,22 @@ AWAITS_RETRY = "has failed, and waits for its next attempt (retry_delay_s)"
 
 
 def is_retriable(task: TaskRecord, failure: TaskFailed) -> bool:
-    """Whether `retry_exceptions` covers the exception."""
-    allowed = task.options.retry_exceptions
-    if _KILLS_NODES.issubset(failure.mro):
+    """Whether the task may be retried for this exception."""
+    ends_worker = failure.exits and not _ENDS.isdisjoint(failure.mro)
+    return not ends_worker and covers(task.options.retry_exceptions, failure.mro)
+
+
+def covers(retry_exceptions: bool | tuple[str, ...], mro: Sequence[str]) -> bool:
+    """Whether the option `retry_exceptions` covers an exception whose classes have these names."""
+    if _KILLS_NODES.issubset(mro):
         return False
-    if allowed is not True and allowed:
-        allowed = any(name in allowed for name in failure.mro)
-    return bool(allowed) and not (failure.exits and _ENDS.intersection(failure.mro))
+    if retry_exceptions is not True and retry_exceptions:
+        return any(name in retry_exceptions for name in mro)
+    return bool(retry_exceptions)
+
+
+def class_names(error: BaseException) -> tuple[str, ...]:
+    return tuple(f"{cls.__module__}.{cls.__qualname__}" for cls in type(error).__mro__)
 
 
 def next_delay_s(task: TaskRecord) -> float:

@@ -165,6 +165,8 @@ class PushActorTask(Message, tag=3):
     """The id of the calling actor, if the call has a `key`. The sender may be that actor's successor."""
     retriable: bool = False
     """Whether the call may run again, so that its stored results need digests."""
+    retry_exceptions: bool | tuple[str, ...] = False
+    """The option of a call with an idempotency key. The call runs although its key has one of these errors."""
 
 
 class TaskDone(Message, tag=4):

@@ -68,7 +68,7 @@ def check_replies(actor, interrupt):
         assert get(get(keyed(actor.boxed, "boxed"))) == [3]
         assert get(list(keyed(actor.stream, "stream"))) == [4, "last"]
         with pytest.raises(KeyError, match="5"):
-            get(keyed(actor.fail_below, "failure", 99, retry_exceptions=turn > 0))
+            get(keyed(actor.fail_below, "failure", 99, retry_exceptions=[OSError] if turn else False))
         if turn < 2:
             interrupt()
     assert get(actor.read.remote()) == [0, "pair", "boxed", "stream", "failure"]
@@ -113,6 +113,18 @@ def check_retry_exceptions_runs_the_method_again():
     assert len(get(actor.read.remote())) == 3
 
 
+def check_any_call_may_retry_the_stored_error():
+    actor = till()
+    with pytest.raises(KeyError):
+        get(keyed(actor.fail_below, "a", 3))
+    ftray.kill(actor, no_restart=False)
+    with pytest.raises(IdempotencyKeyError):
+        get(keyed(actor.add, "a", 1, retry_exceptions=True))
+    options = {"retry_exceptions": [LookupError], "retry_delay_s": 0.01}
+    assert get([keyed(actor.fail_below, "a", count, **options) for count in (3, ftray.put(3), 3)]) == ["passed"] * 3
+    assert get([keyed(actor.fail_below, "a", 99), actor.read.remote()]) == ["passed", ["failure"] * 3]
+
+
 def check_the_oldest_keys_are_forgotten():
     actor = till(max_idempotency_keys=2)
     assert [get(keyed(actor.add, key, key)) for key in "abacbab"] == [1, 2, 1, 3, 2, 4, 5]
@@ -141,6 +153,7 @@ CHECKS = [
     check_misuse,
     check_a_call_without_effect_leaves_its_key_free,
     check_retry_exceptions_runs_the_method_again,
+    check_any_call_may_retry_the_stored_error,
     check_the_oldest_keys_are_forgotten,
     check_a_method_keeps_its_key,
     check_async_actor,

@@ -17,6 +17,7 @@ from ftray.durable.log.keyed_replies import KEYS_DEFAULT, misuse
 from ftray.exceptions import IdempotencyKeyError
 from ftray.serialization.codec import deserialize, serialize
 from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import class_names, covers
 from ftray.wire.messages import ActorCreation
 from ftray.worker.runtime.coroutines import must_await
 
@@ -25,7 +26,6 @@ from ftray.worker.runtime.coroutines import must_await
 class _Outcome:
     """What the first call with a key has returned, yielded or raised."""
 
-    task_id: bytes
     method: str
     num_returns: int
     values: list[bytes] = field(default_factory=list)
@@ -75,7 +75,7 @@ class LocalKeys:
     def call(self, task: TaskRecord, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Calls the method unless the task's key has an outcome, and returns or raises that outcome."""
         if (outcome := self._find(task)) is None:
-            outcome = _Outcome(task.task_id, task.method, task.num_returns)
+            outcome = _Outcome(task.method, task.num_returns)
             try:
                 outcome.add_result(method(*args, **kwargs))
             except Exception as error:
@@ -89,7 +89,7 @@ class LocalKeys:
         while key in self._running:
             await self._running[key].wait()
         if (outcome := self._find(task)) is None:
-            outcome = _Outcome(task.task_id, task.method, task.num_returns)
+            outcome = _Outcome(task.method, task.num_returns)
             self._running[key] = import_module(self._creation.asynchronous).Event()
             try:
                 await _add_awaited(outcome, method(*args, **kwargs))
@@ -103,10 +103,13 @@ class LocalKeys:
     def _find(self, task: TaskRecord) -> _Outcome | None:
         """Returns the outcome that the task repeats, if there is one. Raises IdempotencyKeyError."""
         first = self._outcomes.get(task.idempotency_key)
-        if first is None or first.task_id == task.task_id:
+        if first is None:
+            return None
+        problem = misuse(task.idempotency_key, (first.method, first.num_returns), (task.method, task.num_returns))
+        if not problem and first.error is not None and covers(task.options.retry_exceptions, class_names(first.error)):
             return None
         task.retries_left = 0  # A retry for an exception would only get it again.
-        if problem := misuse(task.idempotency_key, (first.method, first.num_returns), (task.method, task.num_returns)):
+        if problem:
             raise IdempotencyKeyError(problem)
         return first
 

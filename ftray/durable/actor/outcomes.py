@@ -21,6 +21,7 @@ from ftray.durable.log.records import OVERHEAD_BYTES, Reply
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
+from ftray.tasks.retries import class_names
 from ftray.wire import messages as m
 from ftray.wire.messages import IN_STORE, INLINE, Message, Value
 from ftray.wire.reactor import Link
@@ -129,7 +130,7 @@ class OutcomePacker:
             call.refs = None
             call.large = None
         reply.error = task_error_payload(error, name, system.getpid(), self._node_id)
-        reply.mro = () if final else tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
+        reply.mro = () if final else class_names(error)
         reply.exits = isinstance(error, SystemExit | ActorExit)
         BaseException.with_traceback(error, None)
         if call.digests is not None:

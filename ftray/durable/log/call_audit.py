@@ -21,6 +21,7 @@ from ftray.durable.log.call_states import (
     CallState,
 )
 from ftray.durable.log.call_table import CallTable, IncomingCall
+from ftray.durable.log.keyed_replies import is_retry
 from ftray.durable.log.records import size_of
 
 
@@ -85,7 +86,7 @@ def _check_idempotency_keys(table: CallTable[Any]) -> None:
     for call in table.batch:
         if call.stored_key and call.was_invoked and call.state is RAN:
             first = table.log.keyed.items.get(call.stored_key)
-            _require(first is None or first.raised_by == call.key, call, "has run with a known idempotency key")
+            _require(first is None or is_retry(first, call.message), call, "has run with a known idempotency key")
             _require(table.batch_keys.get(call.stored_key) is call, call, "shares its idempotency key in its batch")
 
 

@@ -8,7 +8,7 @@ take effect once: `admit` looks its key up, `stage` stores its reply under the k
 effect, and `forget` drops that reply when no delivery can follow.
 
 Different calls may have the same *idempotency key*, which the user gives. `stage` also stores the reply of the first
-under that (`keyed_replies.py`), and `admit` skips the others.
+under that (`keyed_replies.py`), and `admit` skips the others, unless they retry its error.
 
 Threads: the actor's main thread moves calls until they are staged, and needs no lock for that unless a method says so.
 From then on, any thread moves them under the runtime's lock. Other threads may read `batch` under that lock.
@@ -44,7 +44,7 @@ from ftray.durable.log.call_states import (
     TRANSITIONS,
     CallState,
 )
-from ftray.durable.log.keyed_replies import KeyedReplies, stored_key
+from ftray.durable.log.keyed_replies import KeyedReplies, is_retry, stored_key
 from ftray.durable.log.records import DurableLog, Reply, size_of
 from ftray.ids import NO_CALLER, CallerId, CallKey
 from ftray.wire.durable_calls import KEY_MARK, with_key
@@ -181,14 +181,15 @@ class CallTable(Generic[C]):
             call.caller = sender
             call.reply = stored
             return Admission.REPEAT_REPLY
+        # A successor repeats the calls of a crashed caller, on a channel that names no caller.
+        is_from_successor = message.rerun or (message.attempt and not call.caller)
         if call.stored_key:
             if call.stored_key in self.batch_keys:
                 return Admission.STAGE_FIRST
             first = self.log.keyed.items.get(call.stored_key)
-            if first is not None and not (first.raised_by == call.key and call.caller and not message.rerun):
+            if first is not None and ((is_from_successor and not message.key) or not is_retry(first, message)):
                 return Admission.REPEAT_KEYED_REPLY
-        # A successor repeats the calls of a crashed caller, on a channel that names no caller.
-        if (message.rerun or (message.attempt and not call.caller)) and message.method not in self.read_only:
+        if is_from_successor and message.method not in self.read_only:
             return Admission.AWAIT_RESEND if message.key else Admission.REFUSE
         return RUN if message.attempt < ALONE_FROM_ATTEMPT else Admission.RUN_ALONE
 

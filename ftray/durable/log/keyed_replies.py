@@ -5,8 +5,8 @@ Role: pure. It is the only code that changes the table `keyed` of the log. No st
 Rules
 - The actor keeps its newest `keys_max` keys, counted from their first use.
 - Large replies have a budget. The oldest give way to an error, so their keys still keep a call from running twice.
-- An exception is a reply like any other, because the method may have changed the state before it raised. Only the
-  call that raised it may run again, which is what its option `retry_exceptions` asks for.
+- An exception is a reply like any other, because the method may have changed the state before it raised. But any
+  call whose own `retry_exceptions` covers it runs the method again, since the first caller may die before its retry.
 
 Rejected: an expiry by time (a long outage would then repeat effects, and a busy actor would have no bound); comparing
 the arguments of a repetition (they often contain the time).
@@ -20,7 +20,7 @@ from hashlib import blake2b
 from typing import Protocol
 
 from ftray.durable.log.records import DurableLog, KeyedReply, Reply, size_of
-from ftray.ids import CallKey
+from ftray.tasks.retries import covers
 from ftray.wire.messages import PushActorTask
 
 KEYS_DEFAULT = 1_000_000
@@ -32,7 +32,6 @@ STORED_KEY_BYTES = 20
 
 class AnsweredCall(Protocol):
     message: PushActorTask
-    key: CallKey
     reply: bytes | Reply
 
 
@@ -51,6 +50,13 @@ def misuse(key: str, first: tuple[str, int], repetition: tuple[str, int]) -> str
     else:
         cause = f"was first used for a call of {first[0]}, so it cannot stand for a call of {repetition[0]}"
     return f"the idempotency key {key!r} {cause}. This call has had no effect. Give each operation a key of its own"
+
+
+def is_retry(stored: KeyedReply, call: PushActorTask) -> bool:
+    """Whether a call asks to run again after the error that is stored under its key."""
+    if not stored.mro or stored.method != call.method or stored.num_returns != call.num_returns:
+        return False
+    return covers(call.retry_exceptions, stored.mro)
 
 
 class KeyedReplies:
@@ -107,7 +113,7 @@ class KeyedReplies:
             self._order.append(key)
         reply = call.reply
         if type(reply) is not bytes or len(reply) > SMALL_BYTES:
-            keyed.raised_by = call.key if type(reply) is Reply and reply.mro else b""
+            keyed.mro = reply.mro if type(reply) is Reply and not reply.exits else ()
             self._count(key, reply)
             while self._counted_bytes > self._bytes_max and len(self._counted) > 1:
                 self.drop_reply(next(iter(self._counted)))
@@ -120,7 +126,7 @@ class KeyedReplies:
     def replace_reply(self, key: bytes, reply: Reply | None) -> None:
         """Replaces a reply with another form of itself."""
         former = self._table.items[key]
-        self._table.set(key, KeyedReply(former.serial, former.method, former.num_returns, reply, former.raised_by))
+        self._table.set(key, KeyedReply(former.serial, former.method, former.num_returns, reply, former.mro))
 
     def drop_reply(self, key: bytes) -> None:
         """Drops a reply, and keeps its key."""

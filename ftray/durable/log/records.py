@@ -57,7 +57,7 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
 
 
 class KeyedReply(msgspec.Struct, array_like=True, gc=False):
-    """The reply to the first call with an idempotency key."""
+    """The reply to the last call that has run with an idempotency key."""
 
     serial: int
     """The key's position in the order of first use."""
@@ -65,8 +65,8 @@ class KeyedReply(msgspec.Struct, array_like=True, gc=False):
     num_returns: int
     reply: bytes | Reply | None
     """None if the reply was dropped to make room."""
-    raised_by: bytes = b""
-    """The call's `CallKey`, if the reply is an exception that the call may retry."""
+    mro: tuple[str, ...] = ()
+    """The names of the error's classes, if the reply is an error that may be retried. They outlast a dropped reply."""
 
 
 class LoggedCall(msgspec.Struct, array_like=True, gc=False):
@@ -296,7 +296,8 @@ def _encoded_size(item: OutgoingCall | EarlyCall | UsedResult) -> int:
 
 def _size_of_keyed(keyed: KeyedReply) -> int:
     reply = keyed.reply or b""
-    return 4 * len(keyed.method) + len(keyed.raised_by) + (len(reply) if type(reply) is bytes else size_of(reply))
+    mro_bytes = len(_encode(keyed.mro)) if keyed.mro else 0
+    return 4 * len(keyed.method) + mro_bytes + (len(reply) if type(reply) is bytes else size_of(reply))
 
 
 def _size_of_value(value: SavedValue) -> int:

@@ -253,6 +253,7 @@ class ActorSubmitter:
                     task.key,
                     task.durable_caller,
                     task.retries_left != 0,
+                    task.options.retry_exceptions if task.idempotency_key else False,
                 )
             )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload

@@ -247,6 +247,7 @@ class DependencyResolver:
                 task.key,
                 task.durable_caller,
                 task.retries_left != 0,
+                options.retry_exceptions if task.idempotency_key else False,
             )
         else:
             push = (PushTask if task.slices else options.push_type)(
