@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from typing import Any
 
-from ftray.durable.pickling.task_holds import free_permits, holds_of_tasks
+from ftray.durable.pickling.task_holds import PRESUMED_HOLDERS, free_permits, holds_of_tasks, presumed_holders
 from ftray.serialization.reductions import PROTOCOL
 
 
@@ -23,6 +23,20 @@ def without_tasks(primitive: Any) -> Any:
             return make, arguments, _saved(primitive, attributes, holds), *rest
         case (make, arguments, (dict(attributes), slots), *rest):
             return make, arguments, (_saved(primitive, attributes, holds), slots), *rest
+    return reduced
+
+
+def for_restart(primitive: Any) -> Any:
+    """Returns the same reduction, which also warns when it is loaded if a hold may have been given back wrongly."""
+    reduced = without_tasks(primitive)
+    can_warn = hasattr(primitive, PRESUMED_HOLDERS) and not hasattr(primitive, "__setstate__")
+    if not can_warn or not (holders := presumed_holders(primitive)):
+        return reduced
+    match reduced:
+        case (make, arguments, dict(attributes), *rest):
+            return make, arguments, (attributes, {PRESUMED_HOLDERS: holders}), *rest
+        case (make, arguments, (attributes, dict(slots)), *rest):
+            return make, arguments, (attributes, {**slots, PRESUMED_HOLDERS: holders}), *rest
     return reduced
 
 

@@ -223,9 +223,9 @@ class StatePickler(ValuePickler):
         self._data_classes = data_classes()
         if kind not in self.dispatch_table and not issubclass(kind, type):
             if is_asyncio_primitive(kind):
-                from ftray.durable.pickling.asyncio_primitives import without_tasks  # asyncio is slow to import
+                from ftray.durable.pickling.asyncio_primitives import for_restart  # asyncio is slow to import
 
-                return without_tasks
+                return for_restart
             if reducer := self._library_reducer(kind):
                 return reducer
             self._sentinels.learn(kind)

@@ -157,6 +157,57 @@ def test_a_call_hands_its_hold_only_to_the_tasks_that_it_starts_afterwards(runne
     assert saved(state).locked()
 
 
+def by_future(loop, state):
+    future = loop.create_future()
+    future.add_done_callback(lambda _: state.give())
+    return future
+
+
+@pytest.mark.parametrize(
+    ("schedule", "is_freed"),
+    [
+        (lambda loop, state: loop.call_later(60, state.primitive.release), True),
+        (lambda loop, state: loop.call_later(60, state.give), True),
+        (lambda loop, state: loop.call_soon(lambda: loop.call_soon(state.give)), True),
+        (lambda loop, state: loop.call_soon(lambda: loop.create_task(state.signal_later())), True),
+        (lambda loop, state: loop.create_task(asyncio.Lock().acquire()).add_done_callback(lambda _: None), True),
+        (by_future, True),
+        (lambda loop, state: loop.call_later(60, state.give).cancel(), False),
+        (lambda loop, state: loop.call_soon(lambda: None), False),
+        (lambda loop, state: loop.call_later(60, asyncio.Event().set), False),
+    ],
+)
+@pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Semaphore])
+def test_pending_timers_and_callbacks_count_as_holders(runner, make, schedule, is_freed):
+    async def take_then_schedule():
+        await asyncio.wait_for(state.take(), 10)
+        return schedule(asyncio.get_running_loop(), state)
+
+    state = State(make())
+    _scheduled = runner.run(take_then_schedule())
+    assert state.primitive.locked()
+    assert saved(state).locked() != is_freed
+
+
+@pytest.mark.parametrize("make", [asyncio.Lock, asyncio.Condition, Named])
+def test_loading_warns_only_of_a_hold_that_a_later_call_may_have_released(runner, caplog, make):
+    async def take_then(start):
+        await state.take()
+        return start()
+
+    task_holds._warn_once.cache_clear()
+    reloaded(make(), State.by_helpers)
+    state = State(make())
+    runner.run(take_then(lambda: runner.get_loop().call_later(60, state.primitive.release)))
+    saved(state)
+    assert not caplog.messages
+    state = State(make())
+    _task = runner.run(take_then(lambda: asyncio.create_task(asyncio.Event().wait())))
+    assert digest_of(saved(state)) == digest_of(saved(state)) == digest_of(saved(State(make())))
+    (warning,) = caplog.messages
+    assert "has given back a hold" in warning and "Event.wait" in warning
+
+
 def test_a_task_that_waits_for_a_condition_does_not_hold_it(runner):
     async def wait():
         async with state.primitive:
