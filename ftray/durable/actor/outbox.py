@@ -25,11 +25,12 @@ from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.actor.tracked_results import TrackedResults
 from ftray.durable.actor.used_results import UsedResults
-from ftray.durable.caller.keeping import KeptReferences
+from ftray.durable.caller.keeping import KeptReferences, keeper_of
 from ftray.durable.log.call_states import SKIPPED
 from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Forecast, Outgoing, OutgoingCalls, Phase, Plan, Step
 from ftray.durable.log.records import BegunCall, EarlyCall, OutgoingCall
+from ftray.ids import task_id_of
 from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
 from ftray.tasks.records import TaskRecord
@@ -137,6 +138,9 @@ class Outbox:
 
     def keys_for(self, actor_id: bytes) -> Iterable[bytes]:
         return self.logic.keys_for(actor_id)
+
+    def restores_for(self, borrower: bytes, object_id: bytes) -> bool:
+        return borrower == keeper_of(self.actor_id) and task_id_of(object_id) in self.logic.unfinished
 
     def forecast(self, keys: Iterable[bytes]) -> list[Forecast]:
         return self.logic.forecast(keys, lambda item: item.task.state is not ENDED)

@@ -31,6 +31,10 @@ owner."""
 _MARK = b"K"
 
 
+def keeper_of(actor_id: bytes) -> bytes:
+    return _MARK + actor_id
+
+
 class ChangeKept(PeerQuery):
     """A durable actor's request to an owner to keep or release objects. Answered once the added objects would survive
     the owner."""
@@ -115,16 +119,16 @@ class Keepers:
 
     def _on_read(self, actor_id: bytes, record: ActorRecord | None) -> None:
         if record is None or record.state == ActorState.DEAD:
-            keeper = _MARK + actor_id
+            keeper = keeper_of(actor_id)
             self.change(keeper, [], sorted(self._runtime.table.borrowed_by.get(keeper, ())), _ignored)
             self._runtime.flush()
-        elif record.state == ActorState.ALIVE and record.incarnation and _MARK + actor_id in self._watched:
-            reviewed = self._reviewed.get(_MARK + actor_id)
+        elif record.state == ActorState.ALIVE and record.incarnation and keeper_of(actor_id) in self._watched:
+            reviewed = self._reviewed.get(keeper_of(actor_id))
             if reviewed is None or reviewed.worker_id != record.worker_id:
                 self._request_review(record)
 
     def _request_review(self, record: ActorRecord) -> None:
-        keeper = _MARK + record.actor_id
+        keeper = keeper_of(record.actor_id)
         self._reviewed[keeper] = record
         if record.worker_id == self._runtime.worker_id:
             return
@@ -145,7 +149,7 @@ class KeptReferences:
         self._runtime = runtime
         self._peers = peers
         self._own = own
-        self._keeper = _MARK + actor_id
+        self._keeper = keeper_of(actor_id)
         self._uses: Counter[bytes] = Counter()
         self._unconfirmed: dict[object, bytes | None] = {}
         """For each unanswered request, the owner that was asked."""

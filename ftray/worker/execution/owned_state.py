@@ -150,7 +150,11 @@ class OwnedState:
     def pending_borrowed(self) -> list[bytes]:
         """Owned objects that others hold, directly or inside others, and that are not ready."""
         self._runtime.process_releases()
-        stack = [x for ids in (*self.borrowed.values(), *(ids for _, ids in self._handoffs.values())) for x in ids]
+        outbox = self._runtime.outbox
+        stack: list[bytes] = []
+        for borrower, object_ids in self.borrowed.items():
+            stack += [x for x in object_ids if outbox is None or not outbox.restores_for(borrower, x)]
+        stack += [x for _, object_ids in self._handoffs.values() for x in object_ids]
         seen = set(stack)
         pending = list[bytes]()
         while stack:

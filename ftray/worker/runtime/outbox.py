@@ -45,6 +45,9 @@ class CallRecorder(Protocol):
     def on_escaped(self, task_id: bytes) -> None:
         """A pending result of this task has been recorded for a successor, which would finish the task."""
 
+    def restores_for(self, borrower: bytes, object_id: bytes) -> bool:
+        """Whether the borrower is the actor itself, and its log has the object's task. No exit waits for that."""
+
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
 

@@ -203,6 +203,7 @@ def test_an_actor_that_ends_warns_of_the_calls_that_outlast_its_wait(cluster, ho
 def test_an_actor_that_moves_warns_of_the_calls_that_it_will_repeat(cluster, tmp_path, is_durable):
     (alice,) = accounts(cluster, 1)
     bob = ftray.remote(durable=is_durable, resources={"steady": 0.01})(Account).remote()
+    get(bob.read.remote())
     bob.hold.remote(tmp_path / "go")
     get(alice.send.remote(bob, 30))
     cluster.drain(place_of(cluster, alice)[0])

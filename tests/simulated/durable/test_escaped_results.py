@@ -158,3 +158,13 @@ def test_returned_references_outlast_a_kill_with_a_restart(cluster):
     ftray.kill(data, no_restart=False)
     value, first, second = get(given)
     assert value == 1 and first == second
+
+
+@simulated(nodes=0)
+def test_a_move_does_not_wait_for_a_task_that_only_the_actor_still_needs(cluster):
+    data = start(cluster)
+    get(data.run.remote(lambda self: setattr(self, "child", Shelf.remote())))
+    get(data.run.remote(keep_half, split.options(resources={"late": 1})))
+    cluster.drain(place_of(cluster, data)[0])
+    cluster.add_node(1, resources={"late": 1})
+    assert get(data.read.remote())

@@ -178,7 +178,7 @@ def test_a_killed_actor_is_stopped_first_and_then_restarted() -> None:
     leader.start()
     leader.do(c.KillActor(A, False, "enough"))
     (stop,) = leader.plan()
-    assert stop == ToNode(N1, StopActor(A, 0, False, "enough", killed=True))
+    assert stop == ToNode(N1, StopActor(A, 0, False, "enough", restarts=True, killed=True))
     assert "its previous process" in leader.actors.pending_reason(A)
     leader.do(c.ActorDied(A, 0, CAUSE))
     (start,) = leader.plan()
