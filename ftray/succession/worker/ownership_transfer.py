@@ -183,7 +183,8 @@ class OwnershipTransfer:
 
     def _unfinished_tasks(self) -> list[bytes]:
         """The tasks for whose sake the node is to treat this exit as a crash."""
-        if self._runtime.is_driver or self._actors.creation.owned:
+        creation = self._actors.creation
+        if self._runtime.is_driver or not creation.owned <= creation.adopted.keys():  # A crash would end those actors.
             return []
         own = (x for x, entry in self._runtime.entries.items() if entry.owner is None and entry.state is PENDING)
         return list(dict.fromkeys(x[:16] for x in own if x in self._escapes.recorded))
