@@ -15,8 +15,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from ftray.wire.messages import INLINE, UNCOMPARED, TaskReturns, Value
-from ftray.wire.values import PARTIAL_MAX
+from ftray.wire.messages import INLINE, PARTIAL_MAX, UNCOMPARED, TaskReturns, Value
 
 Digests: TypeAlias = dict[int, int]
 """The digests of a task's results, by the index of the return or item."""

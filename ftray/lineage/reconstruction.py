@@ -43,8 +43,8 @@ from ftray.ownership.references import ReferenceTable
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import RACING
 from ftray.tasks.streams import item_id, item_index
+from ftray.wire.messages import PARTIAL_MAX
 from ftray.wire.store_messages import SLICE_TRIMMED
-from ftray.wire.values import PARTIAL_MAX
 
 PRECAUTION_MS = 60_000.0
 

@@ -26,7 +26,7 @@ from ftray.lineage.rollback import Rollback
 from ftray.ownership.objects import FAILED, INLINE, Location, ObjectTable, Resolution
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_id, item_index
-from ftray.wire.values import PARTIAL_MAX
+from ftray.wire.messages import PARTIAL_MAX
 
 
 class RerunResults:

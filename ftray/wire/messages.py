@@ -100,6 +100,7 @@ from ftray.wire.task_messages import TaskYield as TaskYield
 from ftray.wire.values import ERROR as ERROR
 from ftray.wire.values import IN_STORE as IN_STORE
 from ftray.wire.values import INLINE as INLINE
+from ftray.wire.values import PARTIAL_MAX as PARTIAL_MAX
 from ftray.wire.values import UNCOMPARED as UNCOMPARED
 from ftray.wire.values import ActorCreation as ActorCreation
 from ftray.wire.values import Dependency as Dependency

@@ -13,6 +13,8 @@ from ftray.exceptions import AttemptsDifferError
 from ftray.succession.logic.batches import REVIEW_MS
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 SPOT = {"resources": {"spot": 0.01}, "num_cpus": 0}
 RECORDED_S = 3 * REVIEW_MS / 1000
 
