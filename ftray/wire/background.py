@@ -29,8 +29,10 @@ def poll_once(reactor: Reactor) -> None:
     """Handles what is ready, without waiting. If another thread is reading, that is only the timers."""
     if reactor.reader.acquire(blocking=False):
         try:
+            reactor.reading_thread = system.get_ident()
             reactor.poll(0)
         finally:
+            reactor.reading_thread = None
             reactor.reader.release()
             if reactor.followers:
                 reactor.wake_follower()

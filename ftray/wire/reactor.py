@@ -267,6 +267,8 @@ class Reactor:
         self.name = name
         self.lock = lock if lock is not None else system.RLock()
         self.reader = system.Lock()
+        self.reading_thread: int | None = None
+        """The thread that holds `reader`. A finaliser that interrupts it must not wait for that thread to read."""
         self.followers: dict[int, system.Lock] = {}
         """The locks on which threads sleep that would read, by thread. Whoever releases `reader` wakes one."""
         self.errand: Errand | None = None

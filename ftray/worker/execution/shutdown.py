@@ -198,6 +198,7 @@ class Shutdown:
             return
         if site is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
             runtime.reactor.open_gate()
+            runtime.reactor.reading_thread = None
             runtime.reactor.reader.release()
         if signum == EXIT_SIGNAL:
             self.exit()

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
+from ftray.exceptions import ReentrantCallError
 from ftray.ownership.objects import FAILED
 from ftray.wire.reactor import Reactor, wake
 from ftray.wire.user_signals import deferred, in_main_thread, run_deferred
@@ -170,6 +171,7 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     while waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
         resumes = False
         try:
+            reactor.reading_thread = system.get_ident()
             reactor.close_gate()
             while waiter.remaining > 0:
                 left = -1.0 if deadline is None else min(deadline - system.monotonic(), SLEEP_MAX_S)
@@ -193,6 +195,7 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                 raise
         finally:
             reactor.open_gate()
+            reactor.reading_thread = None
             reader.release()
             if reactor.followers:
                 reactor.wake_follower()
@@ -210,6 +213,8 @@ def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
     followers = reactor.followers
     lock = waiter.lock
     thread = system.get_ident()
+    if reactor.reading_thread == thread:
+        raise ReentrantCallError("a finaliser has waited for ftray in the thread that was reading ftray's messages")
     try:
         while waiter.remaining > 0:
             followers[thread] = lock  # first, so that a reader who leaves from now on finds it

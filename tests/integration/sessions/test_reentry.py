@@ -5,9 +5,11 @@ from __future__ import annotations
 from support.processes import run_driver
 
 FINALISERS = """
-import gc, sys
+import faulthandler, gc
 import ftray
+from ftray.worker.core import get_core
 
+faulthandler.enable()
 ftray.init(num_cpus=1)
 
 @ftray.remote
@@ -37,6 +39,21 @@ gc.disable()  # Where the earlier collections fell depends on how much each call
 Cycle()
 gc.collect()
 assert outcomes["inside"] > 0 and outcomes["outside"] > 0, outcomes
+
+# A collection can also fall where a thread reads the sockets, but does not hold the runtime's lock.
+reactor = get_core().runtime.reactor
+
+def collect_as_reader():
+    del reactor.close_gate
+    Cycle()
+    gc.collect()
+    reactor.close_gate()
+
+outcomes.update(inside=0, outside=0)
+reactor.close_gate = collect_as_reader
+while "close_gate" in vars(reactor):
+    ftray.get(nothing.remote())
+assert sum(outcomes.values()) == 1, outcomes
 print("done")
 """
 
