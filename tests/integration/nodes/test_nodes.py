@@ -163,6 +163,7 @@ def test_what_queues_behind_long_tasks_moves_to_a_node_that_runs_dry(cluster: Cl
 
 
 def test_a_task_goes_to_its_arguments(cluster: Cluster) -> None:
+    wait_until(lambda: ftray.available_resources().get("CPU") == 6, what="that the earlier leases have ended")
     for name in ("a", "b", "c"):
         made = numbers.options(**at(name)).remote(LARGE)
         ftray.wait([made], fetch_local=False)
