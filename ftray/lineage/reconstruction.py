@@ -74,6 +74,7 @@ class Reconstruction:
         """Objects on dead or suspect nodes that nothing has needed yet."""
         self.awaited: dict[bytes, dict[bytes, None]] = {}
         """The lost or revived objects that each unfinished task is expected to reconstruct."""
+        self._errors_if_lost: dict[bytes, FtrayError] = {}
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
@@ -305,6 +306,11 @@ class Reconstruction:
         self._on_revived(object_id)
         self.on_pending(object_id, True)
 
+    def fail_if_lost(self, object_id: bytes, error: FtrayError) -> None:
+        """A stored item belongs to a stream that was stopped, and so gets no lineage."""
+        self.moved.add(object_id)
+        self._errors_if_lost[object_id] = error
+
     def on_item_taken_back(self, object_id: bytes) -> None:
         """An unread item of a stream is about to be released. Its next value may be stored already, and must stay."""
         self.withdraw(object_id)
@@ -330,6 +336,7 @@ class Reconstruction:
             self.stranded.pop(object_id, None)
             self._missing.pop(object_id, None)
             self._stays_trimmed.discard(object_id)
+            self._errors_if_lost.pop(object_id, None)
             for lost_node, loss in list(self._references.losses.items()):
                 loss.objects.discard(object_id)
                 if not loss.objects and lost_node not in self.suspects:
@@ -630,6 +637,8 @@ class Reconstruction:
 
     def _await_item(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
         """Waits for a lost object without lineage, if its task is a generator that has not ended."""
+        if object_id in self._errors_if_lost:
+            return self._errors_if_lost[object_id]
         task = self._tasks.find(object_id[:TASK_ID_BYTES])
         if task is None or task.cancelled:
             return no_lineage_error(object_id, self.lineage if self.enabled else None, node_id, why)

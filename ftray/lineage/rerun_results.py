@@ -65,6 +65,8 @@ class RerunResults:
         for index in range(count):
             if self._states.is_pending(object_id := item_id(task.task_id, task.num_returns, index)):
                 self._recovery.on_not_reproduced(object_id, difference_error(object_id, task))
+            if task.num_returns < 0 and self._states.location(object_id) is not None:
+                self._recovery.fail_if_lost(object_id, difference_error(object_id, task))
 
     # --- a rerun that yields -----------------------------------------------------------------------------------------
 

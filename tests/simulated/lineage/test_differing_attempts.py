@@ -276,6 +276,23 @@ def test_a_rollback_gets_a_yielded_input_that_was_freed_before_its_task_ended(cl
 
 
 @simulated(nodes=0)
+def test_a_lost_item_of_a_stream_whose_retry_has_differed_names_that_cause(cluster):
+    @ftray.remote(**SPOT)
+    def stream():
+        yield stamp()
+        time.sleep(5)
+
+    node = start(cluster)
+    items = stream.remote()
+    first = next(items)
+    lose(cluster, node, first)
+    for ref in (next(items), first):
+        time.sleep(10)  # The stopped attempt ends meanwhile.
+        with pytest.raises(AttemptsDifferError):
+            get(ref)
+
+
+@simulated(nodes=0)
 def test_a_successor_compares_with_its_predecessors_digests(cluster):
     @ftray.remote(**STABLE, max_calls=1)
     def plan():
