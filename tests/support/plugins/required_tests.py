@@ -11,7 +11,7 @@ import os
 import pytest
 
 VARIABLE = "FTRAY_TEST_PROVIDED"
-NEEDS = ("azure", "chromium", "history", "namespaces", "prometheus", "s3")
+NEEDS = ("azure", "chromium", "history", "namespaces", "prometheus", "s3", "sshd")
 
 
 def fail_if_provided(report, needs):
