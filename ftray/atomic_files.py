@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ftray import system
+from ftray.portability.platforms import O_BINARY
 
 
 def unique_beside(path: str) -> str:
@@ -25,7 +26,7 @@ def replacing(path: str, *, durable: bool = False, mode: int = 0o666, temporary:
     `durable`: it then survives a power loss. The umask applies to `mode`. `temporary` is an unused name in the same
     folder; without it `PATH.new` is overwritten, which suits a file with one writer in a folder of ours.
     """
-    flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_EXCL if temporary else os.O_TRUNC)
+    flags = os.O_WRONLY | os.O_CREAT | O_BINARY | (os.O_EXCL if temporary else os.O_TRUNC)
     temporary = temporary or f"{path}.new"
     fd = system.open_fd(temporary, flags, mode)
     try:

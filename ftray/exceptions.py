@@ -16,13 +16,20 @@ import os
 import types
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from signal import Signals
 from typing import Any, ClassVar, TypeVar, cast
 from weakref import WeakValueDictionary
 
 CHAOS_VARIABLE = "FTRAY_CHAOS_RUN"
 """Set in the processes of a cluster that the chaos harness injects faults into."""
 _HEAP_TYPE = 1 << 9  # in `type.__flags__` of classes made by a class statement, as opposed to those written in C
+
+_LINUX_SIGNALS = {
+    1: "HUP", 2: "INT", 3: "QUIT", 4: "ILL", 5: "TRAP", 6: "ABRT", 7: "BUS", 8: "FPE", 9: "KILL", 10: "USR1",
+    11: "SEGV", 12: "USR2", 13: "PIPE", 14: "ALRM", 15: "TERM", 16: "STKFLT", 17: "CHLD", 18: "CONT", 19: "STOP",
+    20: "TSTP", 21: "TTIN", 22: "TTOU", 23: "URG", 24: "XCPU", 25: "XFSZ", 26: "VTALRM", 27: "PROF", 28: "WINCH",
+    29: "IO", 30: "PWR", 31: "SYS", 34: "RTMIN", 64: "RTMAX",
+}  # fmt: skip
+"""The signals of the nodes. The system of a client may number its own differently."""
 
 
 def _short(identifier: str) -> str:
@@ -100,10 +107,8 @@ class DeathCause:
         """`SIGKILL` for 9; `signal 99` for a number without a name; empty when no signal is known."""
         if self.signal is None:
             return ""
-        try:
-            return Signals(self.signal).name
-        except ValueError:
-            return f"signal {self.signal}"
+        name = _LINUX_SIGNALS.get(self.signal)
+        return f"SIG{name}" if name else f"signal {self.signal}"
 
     def describe(self, who: str = "worker") -> str:
         """One sentence with the process, node, cause and task, followed by the last lines of stderr."""

@@ -1,8 +1,9 @@
 """The operating system as raylets, workers and drivers use it: clocks, threads, sockets, files, processes and signals.
 
-Role: shell, and the seam for fault injection. In production each name is the standard library's own object, so a call
+Role: shell, and the seam for fault injection. In production most names are the standard library's objects, so a call
 through this module costs the same as a direct call. The simulator replaces all of them with `bind`, and then runs many
 processes in one interpreter. The chaos layer replaces a few with `override`, to inject faults into real processes.
+The module can be imported on any system: `portability/` has the stand-ins that a client needs there.
 
 Rules: write `system.monotonic()`, never `from ftray.system import monotonic`. Constants and exceptions still come from
 the standard library. State that belongs to one process is declared with `process_local`. Changes to the interpreter as
@@ -21,16 +22,28 @@ import errno
 import gc
 import os
 import queue
-import resource
 import select
 import signal
 import socket
 import sys
 import threading
 import time
+import typing
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from typing import Any, NoReturn, TypeVar
+
+from ftray.portability import clocks, platforms
+
+if platforms.IS_LINUX:
+    import resource
+
+if typing.TYPE_CHECKING or platforms.IS_LINUX:
+    _os = os
+    _signal = signal
+    _socket = socket
+else:
+    _os, _signal, _socket = map(platforms.WithStandIns, (os, signal, socket))
 
 T = TypeVar("T")
 
@@ -41,11 +54,11 @@ busy_polls = 150
 
 # --- clocks and randomness --------------------------------------------------------------------------------------------
 
-monotonic = time.monotonic
-perf_counter = time.perf_counter
+monotonic = clocks.monotonic
+perf_counter = clocks.monotonic
 thread_time = time.thread_time
-wall_time = time.time
-sleep = time.sleep
+wall_time = clocks.wall_time
+sleep = clocks.sleep
 urandom = os.urandom
 
 # --- threads ----------------------------------------------------------------------------------------------------------
@@ -65,18 +78,25 @@ start_new_thread = _thread.start_new_thread
 
 Socket = socket.socket
 socketpair = socket.socketpair
-send_fds = socket.send_fds
-epoll = select.epoll
-poll = select.poll
-pipe2 = os.pipe2
+send_fds = _socket.send_fds
+if typing.TYPE_CHECKING or hasattr(select, "epoll"):
+    epoll = select.epoll
+    poll = select.poll
+else:
+    from ftray.portability import pollers
+
+    epoll = pollers.Epoll
+    poll = pollers.Poll
+    busy_polls = 0
+pipe2 = _os.pipe2
 eventfd_read: Any = getattr(os, "eventfd_read", None)
 eventfd_write: Any = getattr(os, "eventfd_write", None)
 read = os.read
 write = os.write
 close = os.close
 dup2 = os.dup2
-set_blocking = os.set_blocking
-sendfile = os.sendfile
+set_blocking = _os.set_blocking
+sendfile = _os.sendfile
 
 
 def eventfd() -> int:
@@ -85,8 +105,8 @@ def eventfd() -> int:
 
 
 def descriptor_limit() -> int:
-    """How many descriptors this process may have; negative if there is no limit."""
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    """How many descriptors this process may have; negative if no limit is known."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0] if platforms.IS_LINUX else -1
 
 
 def close_all_but(fds: tuple[int, ...]) -> None:
@@ -114,7 +134,7 @@ def interface_addresses() -> list[str]:
 
 
 def hostname() -> str:
-    return os.uname().nodename
+    return socket.gethostname()
 
 
 def disk_bytes(path: str) -> int:
@@ -131,10 +151,10 @@ def free_disk_bytes(path: str) -> int:
 # --- files ------------------------------------------------------------------------------------------------------------
 
 open_fd = os.open
-pread = os.pread
-preadv = os.preadv
-pwrite = os.pwrite
-posix_fallocate = os.posix_fallocate
+pread = _os.pread
+preadv = _os.preadv
+pwrite = _os.pwrite
+posix_fallocate = _os.posix_fallocate
 fsync = os.fsync
 makedirs = os.makedirs
 listdir = os.listdir
@@ -158,6 +178,8 @@ def file_stamp(path: str) -> tuple[int, int]:
 
 def sync_directory(path: str) -> None:
     """Makes the names in a directory durable, if its file system can sync directories."""
+    if not hasattr(os, "O_DIRECTORY"):
+        return
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -179,12 +201,12 @@ getpid = os.getpid
 getppid = os.getppid
 exit_now = os._exit
 kill = os.kill
-killpg = os.killpg
-setpgid = os.setpgid
+killpg = _os.killpg
+setpgid = _os.setpgid
 waitpid = os.waitpid
-register_at_fork = os.register_at_fork
-pthread_kill = signal.pthread_kill
-pthread_sigmask = signal.pthread_sigmask
+register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **handlers: None)
+pthread_kill = _signal.pthread_kill
+pthread_sigmask = _signal.pthread_sigmask
 set_wakeup_fd = signal.set_wakeup_fd
 at_exit = atexit.register
 cancel_at_exit = atexit.unregister

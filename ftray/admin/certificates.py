@@ -99,9 +99,10 @@ def renew(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str 
     content = _pem(_issue(authority, signer, key, [*_names(former), *added], days))
     status = os.stat(path)
     with replacing(path, durable=True, mode=0o600, temporary=unique_beside(path)) as fd:
-        os.fchmod(fd, status.st_mode & 0o777)
-        with contextlib.suppress(PermissionError):  # Root may renew the folder of the nodes' user.
-            os.fchown(fd, status.st_uid, status.st_gid)
+        if hasattr(os, "fchown"):  # On Windows, a file inherits the rights of its folder.
+            os.fchmod(fd, status.st_mode & 0o777)
+            with contextlib.suppress(PermissionError):  # Root may renew the folder of the nodes' user.
+                os.fchown(fd, status.st_uid, status.st_gid)
         write_all(fd, content)
 
 

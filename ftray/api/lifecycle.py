@@ -16,6 +16,7 @@ import threading
 
 from ftray.api.importing import load
 from ftray.api.startup import init_types
+from ftray.portability.platforms import require_linux
 from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -433,13 +434,14 @@ def _begin(
     checkpoint_dir: str,
 ) -> Session:
     global _session, _node, _registered_at_fork
-    if not _registered_at_fork:
+    if not _registered_at_fork and hasattr(os, "register_at_fork"):
         _registered_at_fork = True
         os.register_at_fork(after_in_child=_in_child)
     address, new_node = _apply_environment(address, new_node)
     if address is not None and "://" in address:
         address = _without_url(address)
     own_cluster = address in (None, "local")
+    require_linux("a local session" if own_cluster else f"address={address!r} joins through a local node, which")
     if own_cluster:
         _node = NodeProcess(own_session=False)
     else:
@@ -521,6 +523,7 @@ def _start_session(
     global _session
     if address not in (None, "local"):
         raise ValueError(f"local_mode=True runs everything in this process, but address={address!r} joins a session")
+    require_linux("local mode")
     from ftray.api.local import session as local
     from ftray.api.startup.init_arguments import check_environment, check_new_node
 

@@ -10,10 +10,10 @@ A reader tries the value's spare (`spares.py`), the directory, the driver, and t
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from typing import Any
 
 from xxhash import xxh3_128
@@ -94,7 +94,7 @@ class LargeValues:
         self.own: tuple[Job, CheckpointStore] | None = None
         """In a driver: its job and store."""
         self._accesses: dict[Job, _Access] = {}
-        self._cache: dict[tuple[Any, ...], mmap] = {}
+        self._cache: dict[tuple[Any, ...], mmap.mmap] = {}
         """Oldest first; under the lock."""
 
     def _access(self, job: Job) -> _Access:
@@ -203,7 +203,7 @@ class LargeValues:
     def _warn(self, stub: Stub, topic: str, text: str) -> None:
         self._requests.ask(stub.job.driver, "warn", stub.function, topic, text)
 
-    def _read(self, stub: Stub, insists: bool) -> mmap:
+    def _read(self, stub: Stub, insists: bool) -> mmap.mmap:
         """`insists`: tries the directory even if the last attempt hung."""
         key = (stub.large.digest, *stub.class_ids.items())
         if (data := self._cache.get(key)) is not None:
@@ -248,9 +248,9 @@ def _describe(stub: Stub, error: Exception) -> str:
     return f"the checkpoint {hide_credentials(stub.job.location)}/{name} of {stub.function} {problem}"
 
 
-def _read_whole(read: Callable[[int, int], bytes], large: Large) -> mmap:
+def _read_whole(read: Callable[[int, int], bytes], large: Large) -> mmap.mmap:
     """Into private memory: a mapped file could change after it has been checked."""
-    data = mmap(-1, large.size, MAP_PRIVATE | MAP_ANONYMOUS)
+    data = mmap.mmap(-1, large.size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     for chunk in read_value(read, large):
         data.write(chunk)
     return data

@@ -18,6 +18,7 @@ from typing import Any
 import click
 
 from ftray import VERSION
+from ftray.portability.platforms import IS_LINUX
 
 EXIT_CODES = """\b
 Exit codes:
@@ -63,6 +64,22 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "microbenchmark": ("ftray.cli.microbenchmark", "Measure tasks, actors and objects on this machine."),
 }
 """Name -> (module, summary for the command list). The module defines `command`."""
+LINUX_COMMANDS = ("start", "stop", "up", "down", "checkpoints", "slurm", "debug", "sim", "chaos", "microbenchmark")
+"""The commands that run nodes on this machine, or work on their processes and files."""
+
+
+def _needs_linux(name: str) -> click.Command:
+    """Stands in for a command whose module may not even be importable on this system."""
+
+    @click.command(name, help=f"{COMMANDS[name][1]} It needs Linux.", context_settings={"ignore_unknown_options": True})
+    @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+    def command(arguments: tuple[str, ...]) -> None:
+        from ftray.cli.output import Failure, fail
+
+        remedy = "run it on a Linux machine, in a Linux container or in WSL"
+        fail("--json" in arguments, Failure(f"`ftray {name}` needs Linux", remedy))
+
+    return command
 
 
 class _Commands(click.Group):
@@ -74,6 +91,8 @@ class _Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        if cmd_name in LINUX_COMMANDS and not IS_LINUX:
+            return _needs_linux(cmd_name)
         command = import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
         return command

@@ -22,6 +22,8 @@ from ftray.wire.text import visible
 INTERRUPTED = 130
 _YES = "ftray.yes"
 _SIGNAL_CHECK_S = 0.1
+_HAS_UNIX_TERMINALS = hasattr(os, "tcgetpgrp")
+"""A console of Windows has no background jobs, and `select` cannot watch it."""
 
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -72,6 +74,8 @@ def confirm(*lines: str) -> None:
 
 
 def _read_answer() -> bytes:
+    if not _HAS_UNIX_TERMINALS:
+        return sys.stdin.buffer.readline()
     # A Ctrl-C that comes just before a read does not interrupt it: Python runs the handler only when the call returns.
     while _is_terminal(sys.stdin) and not select.select([sys.stdin], [], [], _SIGNAL_CHECK_S)[0]:
         pass
@@ -85,6 +89,8 @@ def _is_terminal(stream: TextIO | None) -> bool:
 def _is_interactive() -> bool:
     if not (_is_terminal(sys.stdin) and _is_terminal(sys.stderr)):
         return False
+    if not _HAS_UNIX_TERMINALS:
+        return True
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()  # Reading would suspend a background job.
     except OSError:  # It is not the controlling terminal, so reading is allowed.

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from ftray.exceptions import FtrayError
+from ftray.portability.platforms import IS_LINUX
 
 OK = 0
 FAILED = 1
@@ -37,6 +38,9 @@ class Failure(Exception):
 
 def no_cluster(root: str, others: bool) -> Failure:
     """The no-cluster failure. `others`: nodes of other containers or machines share the folder."""
+    if not IS_LINUX:
+        remedy = "name a cluster with --address or FTRAY_ADDRESS, and set FTRAY_TOKEN"
+        return Failure("no ftray node runs on this machine, because nodes need Linux", remedy, NOT_FOUND)
     return Failure(
         f"no ftray node runs on this machine (looked in {root})",
         ("the sessions there belong to another container or machine; " if others else "")

@@ -76,6 +76,18 @@ def command(words: tuple[str, ...]) -> None:
     if not words:
         raise click.UsageError("name a script, or a module with -m")
     check_python_options(words)
-    os.execve(
-        sys.executable, [sys.executable, script_of(words[0]), *words[1:]], {**os.environ, **child_variables(os.environ)}
-    )
+    arguments = [sys.executable, script_of(words[0]), *words[1:]]
+    variables = {**os.environ, **child_variables(os.environ)}
+    if hasattr(os, "fork"):
+        os.execve(sys.executable, arguments, variables)
+    sys.exit(_run_as_child(arguments, variables))
+
+
+def _run_as_child(arguments: list[str], variables: dict[str, str]) -> int:
+    """Returns the program's exit code. On Windows, `execve` would return to the shell while the program runs."""
+    import signal
+    import subprocess
+
+    with subprocess.Popen(arguments, env=variables) as program:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # The console sends Ctrl-C to the program too.
+        return program.wait()

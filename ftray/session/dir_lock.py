@@ -22,13 +22,17 @@ from __future__ import annotations
 
 import enum
 import errno
-import fcntl
 import json
 import os
 import signal
 import sys
 from collections.abc import Callable
 from typing import Any
+
+from ftray.portability.platforms import IS_LINUX
+
+if IS_LINUX:  # Clients on other systems import this module, and never reach these calls.
+    import fcntl
 
 HOLDER = "holder"
 HEARTBEAT_PERIOD_S = 300
@@ -150,6 +154,8 @@ def heartbeat() -> None:
 
 def state_of(folder: str) -> State | None:
     """The state of the folder's holder; None if it never had one."""
+    if not IS_LINUX:  # The folder is on a share, or in a container's volume.
+        return State.ELSEWHERE if os.path.exists(os.path.join(folder, HOLDER)) else None
     try:
         fd = os.open(os.path.join(folder, HOLDER), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -39,7 +39,12 @@ class SessionError(FtrayError):
 
 def default_root() -> str:
     """The root of this user's sessions."""
-    return f"/tmp/ftray-{os.getuid()}"
+    return f"/tmp/ftray-{_user_id()}"
+
+
+def _user_id() -> int:
+    """Windows has no such ids, and gives 0 as the owner of each file."""
+    return os.getuid() if hasattr(os, "getuid") else 0
 
 
 def default_gcs_dir(root: str, host: str, port: int | str) -> str:
@@ -225,7 +230,7 @@ def clean_dead_sessions(root: str, kept: int, bytes_max: float = float("inf")) -
 def folders(root: str, prefix: str = _PREFIX) -> list[str]:
     """Session folders under the root, newest first by name; none if another user owns the default root in `/tmp`."""
     try:
-        if root == default_root() and os.stat(root).st_uid != os.getuid():
+        if root == default_root() and os.stat(root).st_uid != _user_id():
             return []
         names = [entry.name for entry in os.scandir(root) if entry.name.startswith(prefix) and entry.is_dir()]
     except OSError:

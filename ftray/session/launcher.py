@@ -19,6 +19,8 @@ import subprocess
 import sys
 
 from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE
+from ftray.portability import clocks
+from ftray.portability.platforms import require_linux
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ class NodeProcess:
         """Starts the process in a new session, or only a new process group (for `init`; see `session/terminal.py`).
         Either way Ctrl-C does not reach it."""
         global _forks_watched
+        require_linux("a node on this machine")
         if not _forks_watched:
             _forks_watched = True
             os.register_at_fork(after_in_child=_forget)
@@ -131,16 +134,15 @@ class NodeProcess:
     def _read_line(self, timeout_s: float) -> bytes | None:
         """The reply line; empty if the process exited without one, None on timeout."""
         import select
-        import time
 
         stdout = self.process.stdout
         assert stdout is not None
-        deadline = time.monotonic() + timeout_s
+        deadline = clocks.monotonic() + timeout_s
         answers = select.poll()  # `select.select` takes no descriptor above 1,023, and programs may have many open
         answers.register(stdout, select.POLLIN)
         data = b""
         while not data.endswith(b"\n"):
-            if not answers.poll(max(0.0, deadline - time.monotonic()) * 1000):
+            if not answers.poll(max(0.0, deadline - clocks.monotonic()) * 1000):
                 return None
             chunk = os.read(stdout.fileno(), 65536)
             if not chunk:

@@ -9,13 +9,16 @@ Rejected: psutil (it ignores control groups, and reads ten files where one will 
 from __future__ import annotations
 
 import os
-import resource
 from collections.abc import Iterable
 from functools import cache
 
 from ftray import system
 from ftray.memory.logic.control_groups import Group, cpus_allowed, groups_of, memory_of
 from ftray.memory.logic.victims import Usage
+from ftray.portability.platforms import IS_LINUX
+
+if IS_LINUX:  # Clients on other systems import this module, and never reach these calls.
+    import resource
 
 
 def usable_cpus() -> int:

@@ -22,17 +22,20 @@ when an object's last view is gone); `weakref.finalize` (a registry entry and a 
 from __future__ import annotations
 
 import errno
-import fcntl
 import mmap
 import os
 import re
-import resource
 import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
+from ftray.portability.platforms import IS_LINUX
 from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately, totals
+
+if IS_LINUX:  # Clients on other systems import this module, and never reach these calls.
+    import fcntl
+    import resource
 
 # These constants are missing in a Python that was built with an old C library, whatever the system has.
 MFD_CLOEXEC = 1

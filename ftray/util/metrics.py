@@ -7,12 +7,12 @@ them with the prefix `ftray_`. Objects with the same name record into the same s
 from __future__ import annotations
 
 import math
-import os
 import re
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Self
 
+from ftray import system
 from ftray.wire.metrics import Descriptor, Kind, Labels
 from ftray.worker.runtime.metrics import recorder
 
@@ -23,7 +23,7 @@ TAGS_MAX = 64
 BOUNDARIES_MAX = 1_000
 _NAME = re.compile(rf"[a-zA-Z_:][a-zA-Z0-9_:]{{0,{NAME_CHARS_MAX - 1}}}")
 
-os.register_at_fork(after_in_child=recorder.reset)
+system.register_at_fork(after_in_child=recorder.reset)
 
 
 class Metric:

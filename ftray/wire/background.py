@@ -12,11 +12,11 @@ needs to start. Workers inherit it from their node.
 from __future__ import annotations
 
 import abc
-import select
 from collections import deque
 from collections.abc import Callable
 
 from ftray import system
+from ftray.portability.platforms import READABLE
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
 from ftray.wire.wakeup import Wakeup
@@ -109,9 +109,9 @@ class PlainLoop(BackgroundLoop):
     def _serve(self) -> None:
         reactor = self._reactor
         descriptors = system.poll()
-        descriptors.register(reactor.fileno(), select.POLLIN)
+        descriptors.register(reactor.fileno(), READABLE)
         wakeup = self._wakeup = Wakeup()
-        woken = wakeup.fileno(), select.POLLIN
+        woken = wakeup.fileno(), READABLE
         descriptors.register(*woken)
         reactor.on_earlier_timer = self._on_earlier_timer
         try:

@@ -13,10 +13,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import select
 import socket
 
 from ftray import system
+from ftray.portability.platforms import READABLE, WRITABLE
 from ftray.wire.endpoints import family_of
 from ftray.wire.resolver import NAMES, Names
 from ftray.wire.tcp import tcp_info
@@ -27,6 +27,7 @@ LOOKUP_POLL_S = 0.002
 LOOKUP_GRACE_S = 0.25
 """How long a running lookup may delay a failure, since it may replace outdated addresses."""
 _FAMILY_DISABLED = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+_IN_PROGRESS = getattr(errno, "WSAEWOULDBLOCK", errno.EINPROGRESS)
 
 
 class Connector:
@@ -109,9 +110,9 @@ class Connector:
         try:
             sock.setblocking(False)
             code = sock.connect_ex((address, self.port))
-            if code not in (0, errno.EINPROGRESS):
+            if code not in (0, _IN_PROGRESS):
                 raise _connect_error(sock, code)
-            self._epoll.register(sock, select.EPOLLOUT)
+            self._epoll.register(sock, WRITABLE)
         except OSError:
             sock.close()
             raise
@@ -136,14 +137,15 @@ def _connect_error(sock: system.Socket, code: int) -> OSError:
         info = tcp_info(sock)
         if info.segments_out and not info.segments_in:
             return OSError(errno.EHOSTUNREACH, "Rejected by a firewall or router (ICMP port unreachable)")
-    return OSError(code, os.strerror(code))
+    name = errno.errorcode.get(code, "")
+    return OSError(code, name if name.startswith("WSA") else os.strerror(code))  # It has no text for Windows' codes.
 
 
 def connect_blocking(host: str, port: int, timeout_s: float, names: Names = NAMES) -> system.Socket:
     """Drives a `Connector` for callers without an event loop. Raises OSError."""
     with contextlib.closing(Connector(host, port, timeout_s, names=names)) as connector:
         poller = system.poll()
-        poller.register(connector, select.POLLIN)
+        poller.register(connector, READABLE)
         while (sock := connector.advance()) is None:
             poller.poll(connector.wait_s * 1000)
         return sock

@@ -9,12 +9,15 @@ import ipaddress
 import socket
 from typing import Any
 
+AF_UNIX: int = getattr(socket, "AF_UNIX", 1)
+"""Python lacks this name on Windows, where connecting to a `unix:` endpoint raises OSError."""
+
 
 def parse_endpoint(endpoint: str) -> tuple[int, Any]:
     """`unix:/path` or `tcp:host:port` -> (address family, address). Raises ValueError."""
     kind, _, rest = endpoint.partition(":")
     if kind == "unix" and rest:
-        return socket.AF_UNIX, rest
+        return AF_UNIX, rest
     if kind == "tcp":
         host, _, port = rest.rpartition(":")
         if host and port.isdigit() and int(port) < 65536:

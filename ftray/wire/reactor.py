@@ -30,11 +30,12 @@ import msgspec
 from ftray import system
 from ftray.config import Config
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError, TlsError
+from ftray.portability.platforms import READABLE, WRITABLE
 from ftray.wire import tcp
 from ftray.wire.busy_poll import BusyPoller
 from ftray.wire.connector import Connector
+from ftray.wire.endpoints import AF_UNIX, tcp_endpoint
 from ftray.wire.endpoints import parse_endpoint as parse_endpoint
-from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.frames import PREFIX, FrameDecoder
 from ftray.wire.handshake import (
     ACCEPTED,
@@ -56,8 +57,8 @@ log = logging.getLogger("ftray.wire")
 
 CANNOT_CONNECT = "cannot connect"
 """Starts the reason for which a link closes if it never connected."""
-EPOLLIN = select.EPOLLIN
-EPOLLOUT = select.EPOLLOUT
+EPOLLIN = READABLE
+EPOLLOUT = WRITABLE
 ACCEPT_PAUSE_MS = 100
 """How long accepting pauses after the process runs out of descriptors."""
 _BACKPRESSURED_ROLES = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
@@ -392,7 +393,7 @@ class Reactor:
         family, address = parse_endpoint(endpoint)
         sock = system.Socket(family, socket.SOCK_STREAM)
         try:
-            if family != socket.AF_UNIX:
+            if family != AF_UNIX:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(address)
             sock.listen(backlog)
@@ -402,7 +403,7 @@ class Reactor:
             raise
         self._listeners[sock.fileno()] = (sock, accept_handler)
         self._epoll.register(sock.fileno(), EPOLLIN)
-        return endpoint if family == socket.AF_UNIX else tcp_endpoint(*sock.getsockname()[:2])
+        return endpoint if family == AF_UNIX else tcp_endpoint(*sock.getsockname()[:2])
 
     def connect(
         self, endpoint: str, role: int, handler: Handler, on_open: Callable[[Link], None] | None = None
@@ -461,7 +462,7 @@ class Reactor:
         link.endpoint = endpoint
         link.handshake = self._client_handshake(link)
         family, address = parse_endpoint(endpoint)
-        if family != socket.AF_UNIX:
+        if family != AF_UNIX:
             host, port = address
             connector = Connector(host, port, self.config.handshake_timeout_ms / 1000, link.on_failed is not None)
             advance = partial(self._advance, link)
@@ -497,7 +498,7 @@ class Reactor:
 
     def secured(self, sock: system.Socket, server_side: bool) -> Any:
         """The socket to use in place of a new connection's: a `TlsSocket` if it needs one."""
-        if not self.tls_dir or sock.family == socket.AF_UNIX:
+        if not self.tls_dir or sock.family == AF_UNIX:
             return sock
         from ftray.wire.tls_socket import TlsSocket
 
@@ -531,7 +532,7 @@ class Reactor:
         self._on_connection_lost(link, f"{CANNOT_CONNECT}: {error.strerror or error}")
 
     def _configure(self, sock: system.Socket, role: int) -> None:
-        if sock.family != socket.AF_UNIX:
+        if sock.family != AF_UNIX:
             tcp.configure(sock, role)
             if role in tcp.DURABLE_ROLES:
                 self._stalls.add(sock)
@@ -581,7 +582,7 @@ class Reactor:
     def authenticate(self, conn: system.Socket, accept_handler: Callable[[Link], Handler | None]) -> None:
         """Takes over an accepted connection whose handshake has not begun."""
         try:
-            if conn.family != socket.AF_UNIX:
+            if conn.family != AF_UNIX:
                 conn.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link = self._incoming(conn, self.secured(conn, server_side=True), 0)
         except (OSError, TlsError) as error:
@@ -741,7 +742,7 @@ class Reactor:
         link.fd = -1
         link.writing = False
         if sock is not None:
-            if link.role in tcp.DURABLE_ROLES and sock.family != socket.AF_UNIX:
+            if link.role in tcp.DURABLE_ROLES and sock.family != AF_UNIX:
                 tcp.allow_timeout(sock)
             try:
                 sock.close()

@@ -20,6 +20,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from ftray import system
+from ftray.portability.platforms import IS_LINUX
 from ftray.wire.handshake import (
     ROLE_GCS,
     ROLE_HEAD,
@@ -37,7 +38,11 @@ UNACKNOWLEDGED_MS = 5_000
 KEEPALIVE_S = 10
 STALL_CHECK_MS = 1_000
 
-TCP_RTO_MAX_MS = 44
+_TCP_KEEPIDLE: int | None = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
+"""macOS has this option under the second name. An option that the system lacks is None."""
+_TCP_KEEPINTVL: int | None = getattr(socket, "TCP_KEEPINTVL", None)
+_TCP_USER_TIMEOUT: int | None = getattr(socket, "TCP_USER_TIMEOUT", None)
+TCP_RTO_MAX_MS = 44 if IS_LINUX else None
 """The socket option that limits retransmission backoff, since Linux 6.15."""
 _BACKOFF_SHORTEST_MS = 1_000
 _BACKOFF_LONGEST_MS = 120_000
@@ -57,7 +62,7 @@ class TcpInfo(NamedTuple):
 
 def tcp_info(sock: system.Socket) -> TcpInfo:
     try:
-        raw = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        raw = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size) if IS_LINUX else b""
     except OSError:
         raw = b""
     return TcpInfo(*_TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0")))
@@ -67,23 +72,25 @@ def configure(sock: system.Socket, role: int) -> None:
     """Sets the options of a connected TCP socket."""
     keepalive_s = 1 if role in REDIALLED_ROLES else KEEPALIVE_S
     _set(sock, socket.TCP_NODELAY, 1)
-    _set(sock, socket.TCP_KEEPIDLE, keepalive_s)
-    _set(sock, socket.TCP_KEEPINTVL, keepalive_s)
+    _set(sock, _TCP_KEEPIDLE, keepalive_s)
+    _set(sock, _TCP_KEEPINTVL, keepalive_s)
     _set(sock, socket.SO_KEEPALIVE, 1, socket.SOL_SOCKET)
     if role in DURABLE_ROLES:
-        _set(sock, socket.TCP_USER_TIMEOUT, _NEVER_MS)
+        _set(sock, _TCP_USER_TIMEOUT, _NEVER_MS)
     if role in REDIALLED_ROLES:
-        _set(sock, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+        _set(sock, _TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
     if role in REDIALLED_ROLES or role == ROLE_TRANSFER:
         _set(sock, TCP_RTO_MAX_MS, _BACKOFF_SHORTEST_MS)
 
 
 def allow_timeout(sock: system.Socket) -> None:
     """Called before a durable socket is closed, so that the kernel does not retransmit to a dead machine for weeks."""
-    _set(sock, socket.TCP_USER_TIMEOUT, 0)
+    _set(sock, _TCP_USER_TIMEOUT, 0)
 
 
-def _set(sock: system.Socket, option: int, value: int, level: int = socket.IPPROTO_TCP) -> None:
+def _set(sock: system.Socket, option: int | None, value: int, level: int = socket.IPPROTO_TCP) -> None:
+    if option is None:
+        return
     with contextlib.suppress(OSError):  # Old kernels and sandboxes lack some options.
         sock.setsockopt(level, option, value)
 

@@ -21,6 +21,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from ftray.exceptions import TlsError
+from ftray.portability.platforms import O_NONBLOCK
 from ftray.user_input.files import UserFileError, text_of
 from ftray.wire.tls_setting import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
@@ -141,7 +142,7 @@ def trusting(folder: str, server_side: bool = False) -> ssl.SSLContext:
 def read_pem(path: str) -> str:
     """The text of a PEM file, in any encoding and with any line endings. Raises TlsError."""
     try:
-        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | O_NONBLOCK)) as file:
             data = file.read(FILE_BYTES_MAX + 1) or b""
     except OSError as error:
         raise TlsError(
@@ -237,7 +238,7 @@ def _in_memory(text: str) -> Iterator[str]:
             fd = os.memfd_create("ftray-tls")
         else:
             fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    except OSError:
+    except (AttributeError, OSError):
         yield ""
         return
     with open(fd, "wb", buffering=0) as file:

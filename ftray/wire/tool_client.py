@@ -6,7 +6,6 @@ Role: shell, on one blocking socket. Uses the standard handshake, frames and mes
 from __future__ import annotations
 
 import contextlib
-import socket
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -15,7 +14,7 @@ from ftray.config import Config
 from ftray.exceptions import FtrayError, ProtocolError, TlsError
 from ftray.wire import tcp
 from ftray.wire.connector import connect_blocking
-from ftray.wire.endpoints import parse_endpoint
+from ftray.wire.endpoints import AF_UNIX, parse_endpoint
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_TOOL, ClientHandshake
 from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
@@ -56,7 +55,7 @@ class ToolClient:
         self._decoder = FrameDecoder(Config().frame_bytes_max)
         self._request = 0
         family, address = parse_endpoint(endpoint)
-        local = family == socket.AF_UNIX
+        local = family == AF_UNIX
         tls_dir = "" if local else tls_dir_of() if tls_dir is None else tls_dir
         if tls_dir:
             from ftray.wire.tls_folder import tls_folder

@@ -1,21 +1,22 @@
 """A wakeup descriptor that any thread can signal to wake a polling thread.
 
 Role: shell. Uses an eventfd: one descriptor, and repeated signals coalesce. Where there is none (some sandboxes refuse
-the call), it uses a pipe, which costs two descriptors.
+the call), it uses a pipe, which costs two descriptors. Other systems than Linux use a pair of sockets.
 """
 
 from __future__ import annotations
 
 import os
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ftray import system
+from ftray.portability.platforms import IS_LINUX
 
 PIPE_BYTES: Final = 65_536
 """The capacity of a pipe."""
 
 
-class Wakeup:
+class _LinuxWakeup:
     """`fileno` is readable from the first `set` until `clear` clears it. Raises OSError without free descriptors."""
 
     __slots__ = ("_fd", "_write_fd")
@@ -56,3 +57,11 @@ class Wakeup:
         system.close(self._fd)
         if self._write_fd >= 0:
             system.close(self._write_fd)
+
+
+if TYPE_CHECKING or IS_LINUX:
+    Wakeup = _LinuxWakeup
+else:
+    from ftray.portability.pollers import SocketWakeup
+
+    Wakeup = SocketWakeup

@@ -36,6 +36,7 @@ from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES, Namespace
 from ftray.ids import content_hash
+from ftray.portability.platforms import O_NONBLOCK
 from ftray.raylet.runtime_envs.packages import (
     CHUNK_BYTES,
     DEPTH_MAX,
@@ -412,7 +413,7 @@ def _zip(field: str, full: str, prefix: str, members: tuple[Member, ...], bytes_
                 archive.writestr(_info(name, 0o755 | stat.S_IFDIR), b"")
                 continue
             try:
-                with open(os.open(member.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+                with open(os.open(member.path, os.O_RDONLY | O_NONBLOCK), "rb") as file:
                     data = file.read(bytes_max - total + 1)
             except FileNotFoundError:
                 continue

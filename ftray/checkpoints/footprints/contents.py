@@ -6,7 +6,6 @@ blocks nobody. The work for one file or tree is bounded.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence
@@ -119,6 +118,8 @@ def _opened(path: bytes) -> Iterator[int]:
 
 def _close_unless_locked(key: tuple[int, int], descriptors: list[int]) -> None:
     for descriptor in descriptors:
+        import fcntl  # A client on Windows imports this module too.
+
         lock = fcntl.F_UNLCK
         with suppress(OSError):  # The file system has no locks.
             command = getattr(fcntl, "F_OFD_GETLK", 36)  # Unlike F_GETLK, it also reports this process's locks.

@@ -133,7 +133,7 @@ class Reader:
         for spelling in (name, name.replace("\\", "/")):
             for folder in folders:
                 if os.path.exists(path := os.path.join(folder, os.path.expanduser(spelling))):
-                    return "/" + os.path.abspath(path).lstrip("/")
+                    return os.path.abspath(path).replace("//", "/", 1)  # `abspath` keeps two leading slashes.
         return None
 
     def _requirement(self, line: str) -> str:
@@ -155,7 +155,10 @@ class Reader:
             return name
         if self._working_dir:
             for resolve in (os.path.abspath, os.path.realpath):
-                inner = os.path.relpath(resolve(path), resolve(self._working_dir))
+                try:
+                    inner = os.path.relpath(resolve(path), resolve(self._working_dir)).replace(os.sep, "/")
+                except ValueError:  # They are on different drives of Windows.
+                    continue
                 if inner.partition("/")[0] != "..":
                     return f"${{{WORKING_DIR}}}/{inner}"
         return path

@@ -21,7 +21,8 @@ THREADS_MAX = 4
 def copy_in_parallel(target: memoryview, position: int, data: bytes | memoryview) -> None:
     numpy = sys.modules.get("numpy")
     size = memoryview(data).nbytes
-    helpers = min(THREADS_MAX, len(os.sched_getaffinity(0)), size // (2 * PART_BYTES)) - 1
+    cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
+    helpers = min(THREADS_MAX, cpus, size // (2 * PART_BYTES)) - 1
     if helpers < 1 or numpy is None or not hasattr(numpy, "frombuffer"):
         target[position : position + size] = data
         return

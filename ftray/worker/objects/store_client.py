@@ -16,9 +16,9 @@ message per `put`, and a request per `get` of an object put here).
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterable
 from functools import partial
-from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from typing import TYPE_CHECKING
 
 from ftray import system
@@ -602,7 +602,7 @@ def _unlocated(object_id: bytes) -> UnreadableError:
 def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:
     """The bytes of a spilled object, in this process's own memory. Raises UnreadableError."""
     # A bytearray would be zeroed first, blocking all other threads meanwhile.
-    data = mmap(-1, size, MAP_PRIVATE | MAP_ANONYMOUS)
+    data = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     damaged = True
     try:
         read_file(path, checksum, memoryview(data))

@@ -10,6 +10,7 @@ import os
 import sys
 from typing import NoReturn
 
+from ftray import system
 from ftray.serialization.errors import remote_traceback
 from ftray.worker.runtime.state import current
 
@@ -52,4 +53,4 @@ def install() -> None:
     forked = False
     if not _registered:
         _registered = True
-        os.register_at_fork(after_in_child=_in_child)
+        system.register_at_fork(after_in_child=_in_child)

@@ -26,11 +26,13 @@ import functools
 import importlib
 import signal
 import sys
+import time
 from collections.abc import Callable
 from types import FrameType, FunctionType, MethodType
 from typing import Any
 
 from ftray import system
+from ftray.portability.platforms import IS_LINUX
 from ftray.wire import user_signals
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
@@ -203,7 +205,7 @@ _RESUMING_MODULES = ("threading", "selectors", "trio._core._run", Reactor.__modu
 
 def run_in_main(function: Callable[[], None]) -> None:
     """Makes one attempt to have the main thread call a function, between two bytecodes outside of the runtime."""
-    if not system.owns_interpreter or _getsignal(RETRY_SIGNAL) is not _on_retry:
+    if not (system.owns_interpreter and IS_LINUX) or _getsignal(RETRY_SIGNAL) is not _on_retry:
         return
     _errands[:] = [function]
     main = system.main_thread().ident or 0
@@ -219,7 +221,7 @@ def _is_sleeping(frame: FrameType) -> bool:
     done = [(each.positions[::2], each) for each in dis.get_instructions(frame.f_code) if each.positions]
     done = [(start, each) for start, each in done if each.offset <= frame.f_lasti]
     names = [each.argval for start, each in done if start == done[-1][0] and each.opname.startswith("LOAD_")]
-    return names == ["time", "sleep"] or (names == ["sleep"] and frame.f_globals.get("sleep") is system.sleep)
+    return names == ["time", "sleep"] or (names == ["sleep"] and frame.f_globals.get("sleep") is time.sleep)
 
 
 def _is_blocked(frame: FrameType | None) -> bool:
@@ -272,7 +274,7 @@ def _get_handler(signalnum: int) -> Any:
 def install(run_in_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
     """Starts deferring the program's signal handlers. Wraps them only if called in the main thread."""
     global _ask_loop, _holds_lock
-    if not system.owns_interpreter:
+    if not (system.owns_interpreter and IS_LINUX):  # The retries need a real-time signal.
         return
     _ask_loop = run_in_loop
     _holds_lock = holds_lock

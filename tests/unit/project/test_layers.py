@@ -93,12 +93,13 @@ LEAVES = (
     "ftray.fatal_work",
 )  # fmt: skip
 SYSTEM = "ftray.system"
+PORTABILITY = "ftray.portability"
 ATOMIC_FILES = "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
-    "ftray.durable.log", "ftray.memory.heap_estimates",
+    "ftray.durable.log", "ftray.memory.heap_estimates", PORTABILITY,
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -170,11 +171,12 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.exceptions": (),
     "ftray.requirements": (),
     "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.hash_seed", "ftray.requirements"),
-    SYSTEM: (),
-    ATOMIC_FILES: (SYSTEM,),
+    PORTABILITY: ("ftray.exceptions",),
+    SYSTEM: (PORTABILITY,),
+    ATOMIC_FILES: (SYSTEM, PORTABILITY),
     "ftray.user_input": (),
     "ftray.preload": (*LEAVES, "ftray.runtime_env"),
-    "ftray.wire": (*LEAVES, SYSTEM, ATOMIC_FILES, "ftray.user_input"),
+    "ftray.wire": (*LEAVES, SYSTEM, PORTABILITY, ATOMIC_FILES, "ftray.user_input"),
     **dict.fromkeys(FEATURES, ()),
     "ftray.memory.logic": LEAVES,
     "ftray.memory.usage": (*LEAVES, SYSTEM, "ftray.memory.logic", "ftray.session"),
@@ -196,6 +198,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.domains",
         "ftray.wire.store_messages",
         SYSTEM,
+        PORTABILITY,
         "ftray.scheduling.copy_placement",
     ),
     "ftray.gcs.state": (

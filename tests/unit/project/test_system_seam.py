@@ -90,7 +90,7 @@ ALLOWED = {
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset"},  # runtime environments
     # These are used only if the process owns the interpreter.
-    "worker/runtime/interrupts.py": {"global", "_thread.interrupt_main"},
+    "worker/runtime/interrupts.py": {"global", "_thread.interrupt_main", "time.sleep"},
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
     "serialization/package_versions.py": {"open", "os.listdir"},  # all simulated processes share the packages
     "serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
