@@ -337,6 +337,17 @@ def redacted(environment: Mapping[str, Any]) -> dict[str, Any]:
     return {name: hidden(name, value) for name, value in environment.items()}
 
 
+def for_viewers(environment: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy for the holder of a viewer token, with only the packages, the folders and the names of the variables."""
+    shown = redacted(environment)
+    for name, value in shown.items():
+        if name == "env_vars" and isinstance(value, Mapping):
+            shown[name] = dict.fromkeys(value, HIDDEN)
+        elif name not in ("working_dir", "py_modules", "excludes", "preload", *TOOLS):
+            shown[name] = HIDDEN
+    return shown
+
+
 # --- validation -------------------------------------------------------------------------------------------------------
 
 

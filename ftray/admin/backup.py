@@ -15,9 +15,9 @@ from ftray.admin.connection import ClusterConnection
 from ftray.admin.restore_plan import RestorePlan, actors_with_state, plan_restore
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs import snapshot_reads
-from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.errors import BackupError, SnapshotCorruptError, SnapshotVersionError
-from ftray.gcs.state.namespaces import SNAPSHOT
+from ftray.gcs.state.namespaces import SNAPSHOT, TOKEN_STEPS
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, GroupRecord, GroupState, Parked, Table
@@ -61,6 +61,9 @@ def _read_snapshot(connection: ClusterConnection) -> bytes | None:
 def back_up(connection: ClusterConnection, path: str, release: str) -> dict[str, Any]:
     """Writes a backup, and describes it. Raises FtrayError."""
     snapshot, state = read_state(connection)
+    # With the record of an unfinished rotation, the holder of the old token could learn the new one.
+    if state.apply(b"", 0, KvDelete(TOKEN_STEPS, b"", prefix=True)).value:
+        snapshot = state.snapshot()
     store = state.store
     taken_s = time.time()
     states, warnings = _read_actor_states(connection, store, path)

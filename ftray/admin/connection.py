@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -36,6 +36,7 @@ from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import CANNOT_CONNECT, Reactor
 from ftray.wire.tls_setting import tls_dir_of
+from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 2.0
@@ -61,12 +62,21 @@ class ClusterAddress:
     tls_dir: str | None = None
     """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR, or else that of `session`."""
 
+    @property
+    def is_viewer(self) -> bool:
+        return is_viewer_text(self.token.hex())
+
+    @property
+    def followed_dir(self) -> str:
+        """The session folder from which a client takes rotated tokens, or ''."""
+        return "" if self.session is None or self.is_viewer else self.session.get("session_dir", "")
+
 
 def locate_heads(address: str, root: str) -> ClusterAddress:
     """Resolves the address of heads or of a session, like `locating.locate`. `root` has this machine's sessions."""
     newest = address in ("", "local")  # In FTRAY_ADDRESS, "local" means a new node for each program.
     if sessions := find_sessions(root) if newest else sessions_at(address, root):
-        return ClusterAddress(tuple(sessions[0]["gcs_endpoints"]), bytes.fromhex(sessions[0]["token"]), sessions[0])
+        return address_of_session(sessions[0])
     if newest or address == AUTO or os.sep in address:
         raise ClusterNotFoundError(
             f"no ftray session runs on this machine (looked in {root}): start one, or give a head's HOST:PORT"
@@ -77,11 +87,21 @@ def locate_heads(address: str, root: str) -> ClusterAddress:
             f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set: set it to the "
             f"content of the file `token` in a head's session folder{describe_local_clusters(root)}"
         )
+    return ClusterAddress(tuple(endpoints_of(address)), _parse_token(token))
+
+
+def address_of_session(session: Mapping[str, Any]) -> ClusterAddress:
+    """A local node's cluster, with that node's token unless FTRAY_TOKEN is a viewer token. Raises ValueError."""
+    given = os.environ.get("FTRAY_TOKEN", "")
+    token = _parse_token(given) if is_viewer_text(given) else bytes.fromhex(session["token"])
+    return ClusterAddress(tuple(session["gcs_endpoints"]), token, session)
+
+
+def _parse_token(text: str) -> bytes:
     try:
-        secret = bytes.fromhex(token)
+        return bytes.fromhex(text)
     except ValueError:
         raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file") from None
-    return ClusterAddress(tuple(endpoints_of(address)), secret)
 
 
 class ClusterConnection:
@@ -96,14 +116,29 @@ class ClusterConnection:
         self.timeout_s = timeout_s
         tls_dir = tls_dir_of(address.session) if address.tls_dir is None else address.tls_dir
         self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin", tls_dir=tls_dir)
+        self.keyring = self._reactor.keyring
+        self.keyring.session_dir = address.followed_dir
         self._gcs = GcsClient(self._reactor, address.heads, system.urandom(16))
         self.kept_links: KeptLinks | None = None
         """Set by a client that queries all nodes again and again."""
+
+    def for_viewers(self) -> ClusterConnection:
+        """A new connection with only the viewer token. It follows the same node's rotations."""
+        address = replace(self.address, token=self.keyring.read().of_viewers().in_use)
+        connection = ClusterConnection(address, self.timeout_s)
+        connection.keyring.session_dir = self.keyring.session_dir
+        return connection
+
+    def refuse_viewer(self) -> None:
+        """Raises AuthenticationError for a viewer token. The nodes would refuse it too, with less to say."""
+        if self.address.is_viewer:
+            raise AuthenticationError(f"{VIEWER_REFUSAL} in FTRAY_TOKEN")
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
     def command(self, command: AnyCommand) -> Result:
         """After a timeout the command may still take effect."""
+        self.refuse_viewer()
         results: list[Result] = []
         with self._reactor.lock:
             self._gcs.command(command, results.append)

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from ftray.admin.connection import MAJORITY_REMEDY, ClusterAddress, ClusterConnection
+from ftray.admin.connection import MAJORITY_REMEDY, ClusterAddress, ClusterConnection, address_of_session
 from ftray.admin.dashboard_servers import Server, find_servers, further_servers, is_on_loopback, session_serving
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
 from ftray.session.folders import find_sessions
@@ -139,7 +139,7 @@ class Transport:
             time.sleep(RETRY_S)
 
     def _headers_for(self, server: Server) -> dict[str, str]:
-        return {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
+        return {"Authorization": f"Bearer {server.present_token()}"} if server.token and not self._authorized else {}
 
     def _describe_failure(self, server: Server, error: Exception) -> str:
         why = str(error) or type(error).__name__
@@ -167,7 +167,7 @@ def cluster_behind(address: str, root: str) -> ClusterAddress:
         # By token, not by address: behind a tunnel, the heads' ports may be those of another cluster here.
         session = next((each for each in sessions if each["token"] == server.token and not each.get("private")), None)
     if session is not None:
-        return ClusterAddress(tuple(session["gcs_endpoints"]), bytes.fromhex(session["token"]), session)
+        return address_of_session(session)
     if not heads:
         raise ClusterNotFoundError(
             f"the dashboard at {server.url} names no head that other machines can reach: give a head's HOST:PORT, or "

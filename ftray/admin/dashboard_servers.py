@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from ftray.exceptions import ClusterNotFoundError, FtrayError
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.own_address import is_loopback
+from ftray.wire.keyring import Keyring, is_inherited
 from ftray.wire.tls_setting import tls_dir_of
 
 DASHBOARD_PORT = 8265
@@ -27,6 +28,14 @@ class Server(NamedTuple):
     token: str
     tls_dir: str = ""
     """The folder whose CA has signed its certificate, if its cluster uses TLS."""
+    session_dir: str = ""
+    """The local session that has supplied the token, if one has."""
+
+    def present_token(self) -> str:
+        """The token after any rotations that this session has seen."""
+        if not self.session_dir:
+            return self.token
+        return Keyring(bytes.fromhex(self.token), self.session_dir).read().in_use.hex()
 
 
 def find_servers(address: str | None, session_root: str | None = None, has_token: bool = False) -> list[Server]:
@@ -40,12 +49,16 @@ def find_servers(address: str | None, session_root: str | None = None, has_token
     token = os.environ.get("FTRAY_TOKEN", "").strip()
     if not token.isascii() or not token.isprintable():
         raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file")
-    local = _local_servers(urls, root, ask_heads=not (token or has_token))
+    prefers_local = not has_token and (not token or is_inherited(os.environ))
+    local = _local_servers(urls, root, ask_heads=prefers_local)
     servers = []
     for url in urls:
         known = local.get(_place(url), Server(url, ""))
         tls_dir = tls_dir_of() or known.tls_dir
-        servers.append(Server(_secured(url, tls_dir), token if token or has_token else known.token, tls_dir))
+        if known.token and (prefers_local or token == known.token):
+            servers.append(Server(_secured(url, tls_dir), known.token, tls_dir, known.session_dir))
+        else:
+            servers.append(Server(_secured(url, tls_dir), token, tls_dir))
     return servers
 
 
@@ -117,11 +130,12 @@ def _of_cluster(address: str, root: str) -> list[Server]:
 
     cluster = locate_heads(address.removeprefix("ftray://"), root)
     tls_dir = tls_dir_of(cluster.session)
+    server = Server("", cluster.token.hex(), tls_dir, cluster.followed_dir)
     if cluster.session is not None and (url := cluster.session.get("dashboard_url")):
-        return [Server(_secured(_url(url), tls_dir), cluster.token.hex(), tls_dir)]  # It names the other heads.
+        return [server._replace(url=_secured(_url(url), tls_dir))]  # It names the other heads.
     with ClusterConnection(cluster) as connection:
         dashboards = find_dashboards(connection, cached=True)
-    if servers := [Server(each.url, cluster.token.hex(), tls_dir) for each in dashboards if each.reachable]:
+    if servers := [server._replace(url=each.url) for each in dashboards if each.reachable]:
         return servers
     if dashboards:
         raise ClusterNotFoundError(
@@ -138,7 +152,8 @@ def _local_servers(urls: list[str], root: str, ask_heads: bool) -> dict[str, Ser
     """The dashboards of the local sessions by host and port; with `ask_heads`, also their clusters' other ones."""
 
     def described(session: Mapping[str, Any], urls: Iterable[str]) -> dict[str, Server]:
-        return {_place(url): Server(url, session["token"], session.get("tls_dir", "")) for url in urls}
+        tls_dir = session.get("tls_dir", "")
+        return {_place(url): Server(url, session["token"], tls_dir, session["session_dir"]) for url in urls}
 
     sessions = find_sessions(root)
     found: dict[str, Server] = {}

@@ -115,15 +115,18 @@ class JobTable:
         """Records an outcome that the supervisor cannot record. Also returns an unfinished job's supervisor."""
         if job.outcome is not None:
             return job, None
+        is_viewer = self._connection.address.is_viewer
         supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
         if supervisor is not None and supervisor.state is not ActorState.DEAD:
-            if supervisor.state is ActorState.ALIVE or not job.stop_requested:
+            if supervisor.state is ActorState.ALIVE or not job.stop_requested or is_viewer:
                 return job, supervisor
             self._connection.command(KillActor(supervisor.actor_id, True, "its job was stopped"))  # It is not running.
         latest = self._again(job)  # The supervisor may have written more since the first read.
         if latest is not None and latest.outcome is None:
-            self.finish(job.submission, records.outcome_without(latest, supervisor, now_ms()))
-            latest = self._again(job)
+            latest.outcome = records.outcome_without(latest, supervisor, now_ms())
+            if not is_viewer:
+                self.finish(job.submission, latest.outcome)
+                latest = self._again(job)
         if latest is None:  # Deleted meanwhile.
             job.outcome = records.outcome_without(job, supervisor, now_ms())
         return latest or job, None

@@ -169,6 +169,7 @@ def profile(
 
     `everything` keeps the runtime's frames. Once `is_abandoned()`, the nodes stop and this raises FtrayError.
     """
+    connection.refuse_viewer()
     check_duration(duration_s)
     processes, unanswered = _choose_processes(connection, target)
     by_node: dict[str, list[str]] = {}

@@ -601,9 +601,10 @@ def _find(address: str) -> dict[str, Any] | None:
             "without an address"
         )
     info = node_to_join(address, sessions, root)
-    token = os.environ.get("FTRAY_TOKEN")
-    if token:
-        info["token"] = token
+    if os.environ.get("FTRAY_TOKEN"):
+        from ftray.api.startup.joining import given_token
+
+        info["token"] = given_token(info["session_dir"])
     return info
 
 

@@ -38,6 +38,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
     "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),
     "heads": ("ftray.cli.heads", "Show or change the heads of a cluster; back up or restore their state."),
+    "token": ("ftray.cli.token", "Show the token or the viewer token, or replace them while the cluster runs."),
     "certs": ("ftray.cli.certs", "Create, renew or show the certificates for TLS."),
     "job": ("ftray.cli.job", "Submit a program to a cluster, and follow, stop or delete it."),
     "checkpoints": ("ftray.cli.checkpoints", "List, prune or delete the stored results of resumable jobs."),

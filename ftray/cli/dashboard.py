@@ -26,11 +26,12 @@ def _show(answer: dict[str, Any]) -> None:
 
 
 @click.command("dashboard")
+@click.option("--viewer", is_flag=True, help="Print links that log in as a viewer, who can change nothing.")
 @on_cluster(_show)
-def command(connect: Connect) -> dict[str, Any]:
+def command(connect: Connect, viewer: bool) -> dict[str, Any]:
     """Print the URL of each head's dashboard, and a link that logs your browser in.
 
-    Anyone who has the link can control the cluster. It expires after 15 minutes.
+    Anyone who has the link can control the cluster, unless it is a viewer's. It expires after 15 minutes.
 
     \b
     Examples:
@@ -44,15 +45,19 @@ def command(connect: Connect) -> dict[str, Any]:
       3  no cluster was found
     """
     from ftray.admin.dashboards import find_dashboards
+    from ftray.admin.rotation import read_tokens
 
     with connect() as connection:
         found = find_dashboards(connection, cached=True)
+        token = connection.address.token
+        if viewer and not connection.address.is_viewer:
+            token = read_tokens(connection).of_viewers().in_use
     if not found:
         raise Failure(
             "no head of this cluster runs a dashboard",
             "start a head with --include-dashboard=true, or call ftray.init(include_dashboard=True)",
         )
-    ticket = Credentials(connection.address.token).ticket(time.time())
+    ticket = Credentials(token).ticket(time.time())
     rows = [
         {
             "node_id": each.node_id,

@@ -27,6 +27,7 @@ from ftray.session.addresses import AUTO, address_of, is_url, names_heads, sessi
 from ftray.session.dir_lock import State
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
+from ftray.wire.tokens import VIEWER_REFUSAL
 
 IDENTIFY_TIMEOUT_S = 3.0
 
@@ -141,6 +142,8 @@ def _no_local_node(root: str, address: str) -> Failure:
 
 def confirm_on(cluster: ClusterAddress, root: str | None, address: str | None, action: str, *details: str) -> None:
     """Names the cluster and the action, and asks on a terminal. Raises Failure unless the command may go on."""
+    if cluster.is_viewer:
+        raise Failure(f"{VIEWER_REFUSAL} in FTRAY_TOKEN")
     session = cluster.session
     heads = ",".join(each.removeprefix("tcp:") for each in cluster.heads)
     name = f"the cluster at {heads}" if session is None else describe(session)

@@ -22,7 +22,7 @@ from ftray.exceptions import (
     ProtocolVersionError,
     TlsError,
 )
-from ftray.session.launcher import FOLDERS, NodeProcess, NotStartedError
+from ftray.session.launcher import PATHS, NodeProcess, NotStartedError
 from ftray.session.own_address import listen_address
 from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
 from ftray.wire.handshake import ROLE_GCS
@@ -39,7 +39,7 @@ STDERR_LINES = 15
 def check_text(spec: dict[str, Any]) -> None:
     """Raises Failure for an option that cannot be sent to the node."""
     for name, value in spec.items():
-        if name not in FOLDERS and not is_text(json.dumps(value, ensure_ascii=False)):
+        if name not in PATHS and not is_text(json.dumps(value, ensure_ascii=False)):
             option = f"--{name.replace('_', '-')}"
             raise Failure(f"{option} must be valid UTF-8, not {value!r}", exit_code=USAGE)
 

@@ -57,6 +57,7 @@ def command(
         from ftray.cli.find import connect
 
         with connect(session_root, address) as connection:
+            connection.refuse_viewer()
             is_id = not node.lower().strip("0123456789abcdef")
             node_id = node if is_id else find(connection, "nodes", node)["row"]["node_id"]
             if pid is None or is_pid(pid):

@@ -35,6 +35,7 @@ MAJORITY_WAIT_S = 50
 """A head's default, as in `raylet/joining.py`. A longer --wait extends it."""
 MAJORITY_WAIT_MAX_S = 7 * 86_400
 LOG_TAIL_BYTES = 16_384
+TOKEN_FILE_BYTES_MAX = 65_536
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
 """The name of a replicated head's journal. It is copied from `gcs/journal.py`, which would be slow to import."""
@@ -99,6 +100,11 @@ HEADS_JOURNAL = "heads.journal"
     "--autoscaling-config",
     metavar="FILE",
     help="With --head: run the autoscaler with this cluster file. Its [head] table is not used.",
+)
+@click.option(
+    "--token-file",
+    type=click.Path(exists=True, dir_okay=False, resolve_path=True),
+    help="Read the token from this file instead of FTRAY_TOKEN. The node updates the file when the token is rotated.",
 )
 @click.option("--block", is_flag=True, help="Stay in the foreground; SIGTERM drains the node, and Ctrl-C stops it.")
 @session_root_option
@@ -169,7 +175,10 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
             raise click.BadParameter(str(error), param_hint="--advertise") from None
     address = _addresses(address, "--address")
     listed = _addresses(heads, "--heads")
+    if token_file := options.get("token_file"):
+        os.environ["FTRAY_TOKEN"] = _read_token_file(token_file)
     return {
+        **({"token_file": token_file} if token_file else {}),
         **_head_spec(options, listed, address),
         **_dashboard_spec(options),
         **_autoscaling_spec(options),
@@ -185,6 +194,15 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
         "session_root": options["session_root"] or default_root(),
         "lifeline": bool(options["block"]),
     }
+
+
+def _read_token_file(path: str) -> str:
+    with contextlib.suppress(OSError, ValueError):
+        if os.path.isfile(path) and os.path.getsize(path) <= TOKEN_FILE_BYTES_MAX:
+            with open(path, encoding="ascii") as file:
+                if token := bytes.fromhex(file.read()):
+                    return token.hex()
+    raise click.BadParameter("it must be a regular file with only the token, in hexadecimal", param_hint="--token-file")
 
 
 def _labels(labels: dict[str, str]) -> dict[str, str]:
@@ -295,11 +313,12 @@ def _grown_directory(directory: str) -> str | None:
 
     from ftray.gcs.files import OS_FILES
     from ftray.gcs.journal import stored_header
-    from ftray.wire.handshake import is_salted_cluster_id
+    from ftray.wire.handshake import cluster_id_of, is_token_of
 
     header = stored_header(Path(directory, HEADS_JOURNAL), OS_FILES)
     with contextlib.suppress(ValueError):
-        if header and is_salted_cluster_id(bytes.fromhex(os.environ.get("FTRAY_TOKEN", "")), header.cluster_id):
+        token = bytes.fromhex(os.environ.get("FTRAY_TOKEN", ""))
+        if header and is_token_of(token, header.cluster_id) and header.cluster_id != cluster_id_of(token):
             warn(f"this head resumes from {directory}, as one of several heads. For a new cluster, delete that folder.")
             return directory
     return None

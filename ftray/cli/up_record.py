@@ -21,6 +21,7 @@ from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.cli.output import Failure
 from ftray.session.folders import checked_root, find_sessions, remove_tree
+from ftray.wire.keyring import Keyring
 
 VERSION = 1
 FILE = "cluster.json"
@@ -61,9 +62,19 @@ class Record(msgspec.Struct, kw_only=True):
 
     def running_heads(self, root: str) -> dict[int, dict[str, Any]]:
         """The sessions of the heads that `ftray up` started, by index."""
-        by_folder = {each.get("gcs_dir"): each for each in find_sessions(root) if each["token"] == self.token}
+        by_folder = {each.get("gcs_dir"): each for each in find_sessions(root) if self._has_node(each)}
         folders = [self.gcs_dir(root, index) for index in range(self.head.count)] if self.owns_heads else []
         return {index: by_folder[folder] for index, folder in enumerate(folders) if folder in by_folder}
+
+    def follow_rotations(self, root: str) -> None:
+        """Takes the latest token that a head's directory or a node on this machine has."""
+        folders = [self.gcs_dir(root, index) for index in range(self.head.count)] if self.owns_heads else []
+        folders += [each["session_dir"] for each in find_sessions(root) if self._has_node(each)]
+        if found := [Keyring(bytes.fromhex(self.token), folder).read() for folder in folders]:
+            self.token = max(found, key=lambda tokens: tokens.step).in_use.hex()
+
+    def _has_node(self, session: dict[str, Any]) -> bool:
+        return bool(session["token"] == self.token or session.get("cluster_id") == self.cluster_id)
 
 
 def folder_of(root: str, name: str) -> str:
@@ -105,6 +116,7 @@ def load(root: str, name: str, gcs_dir: str | None = None) -> Record | None:
             raise Failure(f"{path} was written by a newer release of ftray", "use that release")
         if record.spec.name != name:
             raise Failure(f"{folder} belongs to the cluster {record.spec.name!r}", "choose another gcs_dir")
+        record.follow_rotations(root)
         return record
     return None
 

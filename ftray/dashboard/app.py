@@ -5,6 +5,8 @@ Role: wiring. Every error becomes a JSON object with an `error` message.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from urllib.parse import urlsplit
 
@@ -16,25 +18,45 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from ftray.admin.connection import ClusterConnection
-from ftray.dashboard.credentials import Credentials
+from ftray.admin.node_queries import KeptLinks
 from ftray.dashboard.guard import Guard
 from ftray.dashboard.replies import error_reply
 from ftray.dashboard.routes import ROUTE_MODULES
 from ftray.exceptions import FtrayError, GcsUnavailableError
+from ftray.wire.keyring import Keyring
 
 
 def build_app(connection: ClusterConnection, on_loopback: bool) -> ASGIApp:
-    routes = [
+    def viewer_routes() -> list[BaseRoute]:
+        limited = connection.for_viewers()
+        limited.suggest_heads(list(dict.fromkeys(connection.head_endpoints)))
+        limited.kept_links = KeptLinks()
+        return all_routes(limited)
+
+    own_host = urlsplit((connection.address.session or {}).get("dashboard_url", "")).hostname or ""
+    return guarded_app(all_routes(connection), viewer_routes, connection.keyring, on_loopback, own_host)
+
+
+def all_routes(connection: ClusterConnection) -> list[BaseRoute]:
+    return [
         route for name in ROUTE_MODULES for route in import_module(f"ftray.dashboard.routes.{name}").routes(connection)
     ]
-    own_host = urlsplit((connection.address.session or {}).get("dashboard_url", "")).hostname or ""
-    return guarded_app(routes, connection.address.token, on_loopback, own_host)
 
 
-def guarded_app(routes: list[BaseRoute], token: bytes, on_loopback: bool, own_host: str) -> ASGIApp:
+def guarded_app(
+    routes: list[BaseRoute],
+    viewer_routes: Callable[[], list[BaseRoute]],
+    keyring: Keyring,
+    on_loopback: bool,
+    own_host: str,
+) -> ASGIApp:
+    """`viewer_routes` is called for the first viewer, and gives the same routes with a viewer's rights."""
+    return Guard(_app_of(routes), cache(lambda: _app_of(viewer_routes())), routes, keyring, on_loopback, own_host)
+
+
+def _app_of(routes: list[BaseRoute]) -> ASGIApp:
     errors = (HTTPException, FtrayError, ClientDisconnect, Exception)
-    app = Starlette(routes=routes, exception_handlers=dict.fromkeys(errors, _error))
-    return Guard(app, routes, Credentials(token), on_loopback, own_host)
+    return Starlette(routes=routes, exception_handlers=dict.fromkeys(errors, _error))
 
 
 async def _error(request: Request, error: Exception) -> Response:

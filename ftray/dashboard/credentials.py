@@ -1,6 +1,7 @@
 """Checks the cluster's token, and derives login tickets and browser sessions from it.
 
-Role: logic. Everything is signed with the token, so no server stores anything and a restart logs nobody out.
+Role: logic. Everything is signed with the token, so no server stores anything and a restart logs nobody out. A
+session has the rights of the token that has signed it, and ends when that is retired.
 
 A session has two parts, a cookie and a key. Browsers send a cookie to every port of its host, so any other local web
 server can learn it. The key stays in the page's storage, which belongs to one port, and the API needs both.
@@ -10,6 +11,8 @@ from __future__ import annotations
 
 import hmac
 
+from ftray.wire.tokens import Tokens, is_viewer_token
+
 TICKET_LIFETIME_S = 15 * 60
 SESSION_LIFETIME_S = 7 * 24 * 3600
 
@@ -17,6 +20,7 @@ SESSION_LIFETIME_S = 7 * 24 * 3600
 class Credentials:
     def __init__(self, token: bytes) -> None:
         self._token = token
+        self.is_viewer = is_viewer_token(token)
 
     def is_token(self, text: str) -> bool:
         return _same(text.strip().lower(), self._token.hex())
@@ -49,6 +53,10 @@ class Credentials:
 
     def _signature(self, purpose: str, claim: str) -> str:
         return hmac.digest(self._token, _encoded(f"ftray dashboard {purpose} {claim}"), "sha256")[:20].hex()
+
+
+def accepted_credentials(tokens: Tokens) -> list[Credentials]:
+    return [Credentials(token) for token in tokens.with_viewers()]
 
 
 def _same(given: str, expected: str) -> bool:

@@ -22,7 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Access(enum.Enum):
-    """Who may use a route. The token always suffices."""
+    """Who may use a route. The cluster's token always suffices."""
 
     API = enum.auto()
     """A browser session's cookie and key. This is the default."""

@@ -4,7 +4,7 @@ Role: shell around `gcs/raft`. It opens the journal, dials the heads that the re
 serves the CLI (`ftray heads`). Each turn of `GcsServer` flushes the replica.
 
 Rules
-- The cluster id is tied to the token (`wire/handshake.py`), so another cluster's journal is rejected on opening.
+- A token names its cluster (`wire/handshake.py`), so another cluster's journal is rejected on opening.
 - An unreachable head is redialled with backoff; a head whose link has closed is redialled at once.
 - This module imports the Raft library, so clusters with one head never load it.
 """

@@ -30,6 +30,7 @@ from typing import Any, Protocol
 
 from ftray.config import Config
 from ftray.exceptions import ProtocolError
+from ftray.gcs import viewer_reads
 from ftray.gcs.codec import encode_result
 from ftray.gcs.leader import Leader
 from ftray.gcs.replica import Replica, ReplicaClosedError
@@ -47,6 +48,7 @@ from ftray.wire.internal_errors import FailsAlone
 from ftray.wire.messages import GcsCommand, GcsHeartbeat, GcsHello, GcsRead, GcsUnwatch, GcsWatch, Message, NodeFenced
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
 from ftray.wire.releases import too_old
+from ftray.wire.tokens import VIEWER_REFUSAL
 
 log = logging.getLogger("ftray.gcs")
 
@@ -181,6 +183,8 @@ class GcsServer(FailsAlone):
             self._on_hello(link, message)
             return
         match message:
+            case GcsRead() if link.is_viewer and not viewer_reads.may_read(message):
+                self._reply(link, message.request, Result(Code.INVALID, VIEWER_REFUSAL, self.replica.state.revision))
             case GcsWatch():
                 self.serving.watch(link, client, message)
             case GcsUnwatch():

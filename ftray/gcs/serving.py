@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftray.exceptions import ProtocolError
-from ftray.gcs import snapshot_reads
+from ftray.gcs import snapshot_reads, viewer_reads
 from ftray.gcs.codec import encode_changes
 from ftray.gcs.deferred_requests import DEFERRED_MAX, DeferredRequests
 from ftray.gcs.replica import Replica
@@ -232,7 +232,7 @@ class ReadService:
             self._send_rows(link, request, [Change(state.revision, table, key, record)])
 
     def _send_rows(self, link: Link, request: int, rows: Sequence[Change], whole: Sequence[Table] = ()) -> None:
-        payload = encode_changes(rows, whole)
+        payload = encode_changes(viewer_reads.shown(rows) if link.is_viewer else rows, whole)
         revision = self._replica.state.revision
         limit = self._bytes_max()
         if len(payload) > limit + 65536:  # room for a maximum-size value and its framing

@@ -103,6 +103,7 @@ class _Supervision:
         self._connection = ClusterConnection(
             ClusterAddress(tuple(self._gcs.endpoints), reactor.token, None, reactor.tls_dir)
         )
+        self._connection.keyring.session_dir = reactor.keyring.session_dir
         self._table = JobTable(self._connection)
         self._changed = threading.Event()
         self._actor: ActorRecord | None = None

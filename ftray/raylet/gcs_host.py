@@ -25,11 +25,12 @@ from ftray.gcs.state.errors import GcsError, JournalOpenError
 from ftray.raylet.base.services import Services
 from ftray.session.folders import default_gcs_dir
 from ftray.session.spec import NodeSpec
-from ftray.wire import handshake
+from ftray.wire import handshake, keyring
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.head_messages import GcsFollower, GcsHello, GcsPing
 from ftray.wire.messages import Message
 from ftray.wire.reactor import Handler, Link, Reactor, parse_endpoint
+from ftray.wire.tokens import Tokens, issued_in
 
 if TYPE_CHECKING:
     from ftray.gcs.raft_host import RaftHost
@@ -45,16 +46,34 @@ def is_sole_head(hosting: GcsHost | None) -> bool:
     return hosting is not None and hosting.host is None
 
 
-def cluster_id_for(spec: NodeSpec, token: bytes, files: Files) -> bytes:
-    """The id that a head starts with. Heads that start together, and a journal of an only head, derive it from the
-    token. A cluster that began with neither keeps its salted id when it grows."""
+def identity_of_head(spec: NodeSpec, token: bytes, files: Files) -> tuple[bytes, Tokens]:
+    """The cluster id and the tokens that a head starts with. Raises JournalOpenError and OSError.
+
+    The id is that of its journal, or of the cluster that it joins. Any token that this cluster has had will do, and the
+    later of it and the stored ones is used: a restart from an outdated file neither fails nor revives a retired token.
+    """
     from ftray.gcs.journal import HEADS_JOURNAL_NAME, stored_header
+    from ftray.gcs.replica import JOURNAL_NAME
 
     if spec.head_endpoint is None and spec.gcs_dir is None:
-        return handshake.salted_cluster_id(token, system.urandom(handshake.CLUSTER_SALT_BYTES))
-    header = stored_header(Path(spec.gcs_dir, HEADS_JOURNAL_NAME), files) if spec.gcs_dir else None
-    known = bytes.fromhex(spec.cluster_id) if header is None else header.cluster_id
-    return known if handshake.is_salted_cluster_id(token, known) else handshake.cluster_id_of(token)
+        return handshake.salted_cluster_id(token, system.urandom(handshake.CLUSTER_SALT_BYTES)), Tokens(token)
+    directory = spec.gcs_dir or ""
+    journals = [Path(directory, name) for name in (HEADS_JOURNAL_NAME, JOURNAL_NAME) if directory]
+    if directory and not any(map(files.exists, journals)) and files.exists(Path(directory, keyring.FILE)):
+        files.unlink(Path(directory, keyring.FILE))  # It is left from a cluster whose journal was deleted.
+    header = next(filter(None, (stored_header(path, files) for path in journals)), None)
+    cluster_id = bytes.fromhex(spec.cluster_id) if header is None else header.cluster_id
+    if not handshake.is_token_of(token, cluster_id):
+        return handshake.cluster_id_of(token), Tokens(token)  # A journal with another id refuses to open.
+    try:
+        stored = keyring.load(directory) if header is not None else None
+    except ValueError:
+        raise JournalOpenError(
+            f"{directory}/{keyring.FILE} is damaged: delete it, and start this head with the cluster's present token"
+        ) from None
+    if stored is None or issued_in(cluster_id, token) > stored.rotation:
+        return cluster_id, Tokens(token)
+    return cluster_id, stored
 
 
 class _FormerHead:

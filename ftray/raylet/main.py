@@ -98,6 +98,7 @@ def run() -> int:
     from ftray.raylet.node import Node
     from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
     from ftray.session.terminal import leave_terminal
+    from ftray.wire.keyring import ORIGIN_VARIABLE, origin_mark
     from ftray.wire.tls_setting import TLS_DIR_VARIABLE
 
     leave_terminal()
@@ -110,6 +111,7 @@ def run() -> int:
             os.environ[TLS_DIR_VARIABLE] = tls_dir  # For workers, jobs and the dashboard.
         else:
             os.environ.pop(TLS_DIR_VARIABLE, None)
+        os.environ[ORIGIN_VARIABLE] = origin_mark(os.environ)
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         reply_failure(error)
@@ -117,7 +119,7 @@ def run() -> int:
 
     def on_ready() -> None:
         notice = {"dashboard_notice": node.dashboard.notice} if node.dashboard and node.dashboard.notice else {}
-        reply({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning, **notice})
+        reply({"ok": True, **node.ready(), "token": node.reactor.token.hex(), "warning": node.warning, **notice})
         redirect_to_log(node.log_path, node.reactor.config)
         if node.warning:
             log.warning("%s", node.warning)

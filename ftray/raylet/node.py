@@ -28,7 +28,7 @@ from ftray.gcs.state.tables import Code, Result
 from ftray.ids import NODE_ID_BYTES, address_resources
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.raylet.gcs_host import GcsHost, cluster_id_for, is_sole_head
+from ftray.raylet.gcs_host import GcsHost, identity_of_head, is_sole_head
 from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
 from ftray.scheduling.accelerators import device_ids
 from ftray.scheduling.resources import ResourceSet
@@ -56,6 +56,7 @@ from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
+from ftray.wire.tokens import Tokens
 
 if TYPE_CHECKING:
     from ftray.durable.node.replica import HeadDirectory
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.raylet")
 
+RETIRED_TOKEN = "FTRAY_TOKEN was retired, so this head uses the token in its directory: see `ftray token show`"
 TIDY_PERIOD_MS = 1_000
 CERTIFICATE_CHECK_MS = 3_600_000
 HEAD_BEAT_SHARE = 0.4
@@ -129,13 +131,20 @@ class Node:
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
         from ftray.raylet.raylet import Raylet
         from ftray.raylet.shutdown import ExitState, Shutdown
+        from ftray.raylet.tokens import NodeTokens
 
         NAMES.share(session_dir, saves=True)
         node_id = system.urandom(NODE_ID_BYTES)
-        cluster_id = cluster_id_for(spec, token, self._storage.files) if spec.head else ANY_CLUSTER
+        cluster_id = ANY_CLUSTER
+        tokens = Tokens(token)
+        if spec.head:
+            cluster_id, tokens = identity_of_head(spec, token, self._storage.files)
+        self._has_retired_token = token not in tokens.accepted
+        token = tokens.in_use
         reactor = self.reactor = Reactor(
             config, token, cluster_id, name="node", tls_dir=self._tls_dir, policy=self._on_internal_error
         )
+        reactor.keyring.adopt(tokens)
         cleanups.append(reactor.close)
         services = self._services = Services(reactor)
 
@@ -211,6 +220,9 @@ class Node:
             on_fenced=lambda reason: events.on_fenced(reason),
         )
         exit_state = self.exit = ExitState(membership)
+        self._tokens = NodeTokens(reactor, info, gcs, raylet.clients, hosting, exit_state, spec.token_file)
+        self._tokens.save()
+        raylet.query_server.register_later(self._route_token_queries)
         events: GcsEvents = GcsEvents(
             reactor, info, status, exit_state, gcs, hosting, membership, raylet.clients, raylet, self._announce
         )
@@ -240,7 +252,16 @@ class Node:
             self.dashboard = DashboardSupervisor(services, spec, info, gcs, self.ready, self._announce)
             cleanups.append(self.dashboard.close)
         raylet.dispatcher.on_dispatched.subscribe(membership.load_changed)
-        services.every(TIDY_PERIOD_MS, raylet.tidy)
+        services.every(TIDY_PERIOD_MS, self._tidy)
+
+    def _tidy(self) -> None:
+        self.raylet.tidy()
+        self._tokens.tidy()
+
+    def _route_token_queries(self) -> None:
+        from ftray.wire.node_queries import TakeTokenStep
+
+        self.raylet.query_server.register(TakeTokenStep, self._tokens.on_query)
 
     def _keep_directory(self, hosting: GcsHost) -> HeadDirectory | None:
         from ftray.durable.node.replica import HeadDirectory
@@ -268,6 +289,7 @@ class Node:
                 self.autoscaler.attach(hosting.server)
             if not had_directory and (directory := self._keep_directory(hosting)) is not None:
                 self.raylet.state_replica.gain_directory(directory)
+                self._tokens.save()
                 announce()
         new_directory = hosting.directory if changed and not had_directory else ""
         query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory or ""})
@@ -288,6 +310,8 @@ class Node:
         async with self._services.running():
             try:
                 self.warning = await self._joiner.join(self._start_workers)
+                if self._has_retired_token:
+                    self.warning = "; ".join(filter(None, (self.warning, RETIRED_TOKEN)))
                 if self._tls_dir:
                     self._watch_certificates()
                 if self.autoscaler is not None and self.spec.autoscaling is not None:
@@ -369,6 +393,8 @@ class Node:
 
     def _on_registered(self, first: bool) -> None:
         self.raylet.on_registered(first)
+        if first and self.info.address:
+            self._tokens.start()
         if self.dashboard is not None:
             self.dashboard.publish()
 

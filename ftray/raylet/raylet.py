@@ -484,7 +484,9 @@ class Raylet:
         server.register(q.ListAttempts, self.task_queries.on_attempts)
         server.register(q.GetTaskStream, self.timeline.on_stream)
         server.register(q.CancelAtOwner, processes.on_cancel)
-        server.register(q.ListRuntimeEnvs, lambda query: query.reply({"runtime_envs": self.environments.rows()}))
+        server.register(
+            q.ListRuntimeEnvs, lambda query: query.reply({"runtime_envs": self.environments.rows(query.link.is_viewer)})
+        )
         server.register(q.GetPeers, state.on_peers)
         server.register(q.ListActorStates, lambda query: query.reply({"actor_states": self.state_replica.rows()}))
         server.register(q.GetStartTimes, lambda query: query.reply(local.start_times()))

@@ -185,7 +185,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
 
 def clean_session(session_dir: str) -> None:
     """Removes everything but the logs. Never raises."""
-    for name in ("node.json", "node.json.new", "token", dir_lock.HOLDER):
+    for name in ("node.json", "node.json.new", "tokens.1", "tokens.1.new", "token.new", "token", dir_lock.HOLDER):
         _unlink(os.path.join(session_dir, name))
     for name in ("sockets", "gcs", "environments"):
         remove_tree(os.path.join(session_dir, name))

@@ -39,6 +39,7 @@ VARIABLES = frozenset(
         "SPILL_DIRECTORY",
         "TLS_DIR",
         "TOKEN",
+        "TOKEN_ORIGIN",
         "FULL_TRACEBACKS",
         "RELOADS",
     )

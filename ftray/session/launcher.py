@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 STOP_TIMEOUT_S = 5.0
 STDERR_TAIL_BYTES = 8192
-FOLDERS = ("session_root", "spill_directory", "gcs_dir")
+PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""
 JOB_VARIABLES = ("FTRAY_SETUP_HOOKS",)
 """The variables that belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
@@ -96,7 +96,7 @@ class NodeProcess:
 
         stdin = self.process.stdin
         assert stdin is not None
-        folders = {name: encode_path(spec[name]) for name in FOLDERS if spec.get(name)}
+        folders = {name: encode_path(spec[name]) for name in PATHS if spec.get(name)}
         self._spec_sent = True
         try:
             stdin.write(json.dumps({**spec, **folders}).encode() + b"\n")

@@ -27,6 +27,7 @@ from ftray.wire.paths import received
 from ftray.wire.placement import is_driver_node
 from ftray.wire.text import is_text
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
+from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 
 OUTLASTS_SIGTERM_VARIABLE = "FTRAY_OUTLASTS_SIGTERM"
 """How the agent of `ftray slurm run` asks `ftray start --block` for `NodeSpec.outlasts_sigterm`."""
@@ -86,6 +87,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """A SIGTERM to all of the node's processes is a warning for a program, and neither drains nor stops the node."""
     token: str | None = None
     """Hex."""
+    token_file: str | None = None
+    """The user's file from which `token` was read. The node writes each rotated token to it."""
     tls_dir: str | None = None
     """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR."""
     config: dict[str, Any] = {}
@@ -143,6 +146,7 @@ def parse_spec(line: bytes) -> NodeSpec:
     spec.session_root = received(spec.session_root) if spec.session_root else None
     spec.spill_directory = received(spec.spill_directory) if spec.spill_directory else None
     spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None
+    spec.token_file = received(spec.token_file) if spec.token_file else None
     _check_addresses(spec)
     _check_heads(spec)
     return spec
@@ -177,10 +181,14 @@ def _check_heads(spec: NodeSpec) -> None:
 def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
     """The cluster token: given, from FTRAY_TOKEN, or, for a head, a new one. Raises SpecError."""
     text = spec.token or environ.get("FTRAY_TOKEN", "")
+    if spec.head and spec.port is None and is_viewer_text(text):
+        text = ""  # A program's own session has nothing to do with the cluster that its user watches.
     if not text:
         if spec.head:
             return system.urandom(TOKEN_BYTES)
         raise SpecError("joining a cluster needs its token: set FTRAY_TOKEN to the contents of the head's token file")
+    if is_viewer_text(text):
+        raise SpecError(f"cannot start a node with FTRAY_TOKEN: {VIEWER_REFUSAL}")
     try:
         return bytes.fromhex(text.strip())
     except ValueError:

@@ -15,7 +15,7 @@ from array import array
 from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.wire.frames import encode_frame
-from ftray.wire.handshake import NONCE_BYTES, ROLE_CLIENT, ClientHandshake
+from ftray.wire.handshake import NONCE_BYTES, ROLE_CLIENT, ClientHandshake, TokenSource
 from ftray.wire.messages import OpenStore, encode
 from ftray.wire.reactor import Link, parse_endpoint
 
@@ -34,13 +34,13 @@ def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
     return data, list(fds)
 
 
-def fetch_store_fd(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: float) -> int:
+def fetch_store_fd(endpoint: str, tokens: TokenSource, cluster_id: bytes, timeout_s: float) -> int:
     """Returns the descriptor; the caller closes it. Raises OSError (TimeoutError without a reply), handshake errors."""
     family, address = parse_endpoint(endpoint)
     with system.Socket(family, socket.SOCK_STREAM) as sock:
         sock.settimeout(timeout_s)
         sock.connect(address)
-        handshake = ClientHandshake(token, ROLE_CLIENT, cluster_id, system.urandom(NONCE_BYTES))
+        handshake = ClientHandshake(tokens, ROLE_CLIENT, cluster_id, system.urandom(NONCE_BYTES))
         sock.sendall(handshake.hello)
         while not handshake.done:
             data = sock.recv(256)

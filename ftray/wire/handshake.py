@@ -11,6 +11,10 @@ the peer has proved that it knows the cluster token:
 Each proof is HMAC-SHA256(token, direction + both nonces + role + cluster), so it cannot be reflected or replayed.
 Comparison takes constant time. A cluster id of zeros matches any cluster (the CLI's first call).
 
+A server accepts several tokens (`tokens.py`). The end of the client's nonce is an HMAC of its start, from which the
+server learns which one the client uses. If that is none of them, the server proves the one that it uses itself, and the
+client answers with that if it has it.
+
 With TLS this runs inside the session. A node then answers HANDED_OVER for one of its processes, and both handshakes are
 repeated with that process. A listener tells a peer that differs from it in the use of TLS so, in the clear.
 
@@ -23,12 +27,14 @@ from __future__ import annotations
 import hashlib
 import hmac
 import sys
+from collections.abc import Callable
 from struct import Struct
 
 from ftray.config import PROTOCOL_VERSION
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError, TlsError
 from ftray.ids import WORKER_ID_BYTES
 from ftray.wire.releases import too_old
+from ftray.wire.tokens import VIEWER_REFUSAL, Tokens, is_viewer_token, issued_in
 
 MAGIC = b"FTRY"
 ANY_CLUSTER = bytes(16)
@@ -36,6 +42,7 @@ HELLO = Struct("<4sHBB16s32s")
 CHALLENGE = Struct("<BHB32s32s")
 PROOF_BYTES = 32
 NONCE_BYTES = 32
+HINT_BYTES = 8
 CLUSTER_SALT_BYTES = 10
 PYTHON_MINOR = sys.version_info.minor
 
@@ -47,6 +54,7 @@ NO_PROCESS = 4
 HANDED_OVER = 5
 TLS_REQUIRED = 6
 NO_TLS = 7
+NOT_FOR_VIEWERS = 8
 _TLS_HANDSHAKE = b"\x16"
 
 ROLE_CLIENT = 1
@@ -69,6 +77,15 @@ ROLE_TRANSFER = 9
 """Raylet to raylet: object data."""
 ROLE_STATE_REPLICA = 10
 """The role of a link to a raylet that holds a copy of a durable actor's state."""
+VIEWER_ROLES = (ROLE_GCS, ROLE_TOOL)
+"""The roles that a viewer token may take. `viewers.py` limits their messages."""
+
+TOKEN_MISMATCH = (
+    "the cluster token does not match: set FTRAY_TOKEN to the cluster's token, or copy the token file of its head node"
+)
+
+TokenSource = bytes | Callable[[], Tokens]
+"""One token, or a function that gives the present ones. A process may stall in a handshake for a whole rotation."""
 
 
 class NoProcessError(ProtocolError):
@@ -85,7 +102,7 @@ def refusal_of(status: int) -> bytes:
 
 
 def cluster_id_of(token: bytes) -> bytes:
-    """Derives the cluster id from the token, so that several heads agree on it before they connect."""
+    """The id of a new cluster whose heads must agree on it before they connect. From then on their journals have it."""
     return hmac.digest(token, b"ftray cluster id", hashlib.sha256)[: len(ANY_CLUSTER)]
 
 
@@ -97,6 +114,12 @@ def salted_cluster_id(token: bytes, salt: bytes) -> bytes:
 
 def is_salted_cluster_id(token: bytes, cluster_id: bytes) -> bool:
     return cluster_id == salted_cluster_id(token, cluster_id[:CLUSTER_SALT_BYTES])
+
+
+def is_token_of(token: bytes, cluster_id: bytes) -> bool:
+    """Whether the cluster began with this token, or got it in a rotation. This catches mistakes, and grants nothing."""
+    is_first = cluster_id == cluster_id_of(token) or is_salted_cluster_id(token, cluster_id)
+    return is_first or issued_in(cluster_id, token) > 0
 
 
 def python_mismatch(this: str, other: str, minor: int) -> str:
@@ -117,6 +140,22 @@ def _proof(
     return hmac.digest(token, direction + client_nonce + server_nonce + bytes([role]) + cluster, hashlib.sha256)
 
 
+def _with_hint(nonce: bytes, token: bytes) -> bytes:
+    start = nonce[:-HINT_BYTES]
+    return start + hmac.digest(token, b"hint" + start, hashlib.sha256)[:HINT_BYTES]
+
+
+def _read(source: TokenSource) -> Tokens:
+    return Tokens(source) if isinstance(source, bytes) else source()
+
+
+def _hinted_token(tokens: Tokens, nonce: bytes) -> bytes:
+    def matches(token: bytes) -> bool:
+        return hmac.compare_digest(nonce, _with_hint(nonce, token))
+
+    return tokens.in_use if matches(tokens.in_use) else next(filter(matches, tokens.with_viewers()), tokens.in_use)
+
+
 # OpenSSL sets itself up for its first digest. Once that is done here, forked workers need not each repeat it.
 cluster_id_of(bytes(32))
 
@@ -130,11 +169,13 @@ class ClientHandshake:
 
     __slots__ = (
         "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_awaits_verdict", "done", "hello",
-        "python_minor", "rest",
+        "python_minor", "rest", "_source",
     )  # fmt: skip
 
-    def __init__(self, token: bytes, role: int, cluster: bytes, nonce: bytes, process: bytes = b"") -> None:
-        self._token = token
+    def __init__(self, tokens: TokenSource, role: int, cluster: bytes, nonce: bytes, process: bytes = b"") -> None:
+        self._source = tokens
+        self._token = _read(tokens).in_use
+        nonce = _with_hint(nonce, self._token)
         self._role = role
         self._cluster = cluster
         self._nonce = nonce
@@ -164,6 +205,8 @@ class ClientHandshake:
                 )
             if status == WRONG_CLUSTER:
                 raise AuthenticationError("the address belongs to a different cluster")
+            if status == NOT_FOR_VIEWERS:
+                raise AuthenticationError(VIEWER_REFUSAL)
             if status == TLS_REQUIRED:
                 raise TlsError(
                     "it uses TLS, but this side does not: give --tls-dir, or set FTRAY_TLS_DIR, to a copy of the "
@@ -171,13 +214,8 @@ class ClientHandshake:
                 )
             if status != ACCEPTED:
                 raise ProtocolError("the peer does not use ftray's protocol")
-            expected = _proof(self._token, b"server", self._nonce, server_nonce, self._role, self._cluster)
-            if not hmac.compare_digest(expected, proof):
-                raise AuthenticationError(
-                    "the cluster token does not match: set FTRAY_TOKEN to the cluster's token, "
-                    "or copy the token file of its head node"
-                )
-            out = _proof(self._token, b"client", self._nonce, server_nonce, self._role, self._cluster) + self._process
+            token = self._proven_token(server_nonce, proof)
+            out = _proof(token, b"client", self._nonce, server_nonce, self._role, self._cluster) + self._process
             self._awaits_verdict = True
         if self._buffer:
             if self._buffer[0] == NO_PROCESS:
@@ -190,6 +228,22 @@ class ClientHandshake:
             self.rest = self._buffer[1:]
         return out
 
+    def _proven_token(self, server_nonce: bytes, proof: bytes) -> bytes:
+        def matches(token: bytes) -> bool:
+            expected = _proof(token, b"server", self._nonce, server_nonce, self._role, self._cluster)
+            return hmac.compare_digest(expected, proof)
+
+        if matches(self._token):
+            return self._token
+        if token := next(filter(matches, _read(self._source).accepted), b""):
+            return token
+        if is_viewer_token(self._token):
+            raise AuthenticationError(
+                "the viewer token does not match, or the node's release has none: ask for the present one, which "
+                "`ftray token show --viewer` prints"
+            )
+        raise AuthenticationError(TOKEN_MISMATCH)
+
 
 class ServerHandshake:
     """The accepting side. `receive` takes received bytes and returns the bytes to send.
@@ -199,12 +253,14 @@ class ServerHandshake:
     """
 
     __slots__ = (
-        "_buffer", "_cluster", "_hello", "_nonce", "_process_bytes", "_token", "done", "process", "refusal", "rest",
-        "role",
+        "_buffer", "_cluster", "_hello", "_nonce", "_process_bytes", "_source", "done", "process", "refusal", "rest",
+        "role", "token",
     )  # fmt: skip
 
-    def __init__(self, token: bytes, cluster: bytes, nonce: bytes) -> None:
-        self._token = token
+    def __init__(self, tokens: TokenSource, cluster: bytes, nonce: bytes) -> None:
+        self._source = tokens
+        self.token = b""
+        """The token that the client must prove."""
         self._cluster = cluster
         self._nonce = nonce
         self._buffer = b""
@@ -238,15 +294,19 @@ class ServerHandshake:
             if cluster not in (ANY_CLUSTER, self._cluster):
                 self.refusal = refusal_of(WRONG_CLUSTER)
                 raise AuthenticationError("a peer belongs to a different cluster")
+            self.token = _hinted_token(_read(self._source), client_nonce)
+            if is_viewer_token(self.token) and (for_process or role not in VIEWER_ROLES):
+                self.refusal = refusal_of(NOT_FOR_VIEWERS)
+                raise AuthenticationError("a peer has only the viewer token")
             self.role = role
             self._process_bytes = WORKER_ID_BYTES if for_process else 0
             self._hello = (client_nonce, cluster)
-            proof = _proof(self._token, b"server", client_nonce, self._nonce, role, cluster)
+            proof = _proof(self.token, b"server", client_nonce, self._nonce, role, cluster)
             out = CHALLENGE.pack(ACCEPTED, PROTOCOL_VERSION, PYTHON_MINOR, self._nonce, proof)
         end = PROOF_BYTES + self._process_bytes
         if len(self._buffer) >= end:
             client_nonce, cluster = self._hello
-            expected = _proof(self._token, b"client", client_nonce, self._nonce, self.role, cluster)
+            expected = _proof(self.token, b"client", client_nonce, self._nonce, self.role, cluster)
             if not hmac.compare_digest(expected, self._buffer[:PROOF_BYTES]):
                 self.refusal = bytes([WRONG_TOKEN])
                 raise AuthenticationError("a peer has the wrong cluster token")

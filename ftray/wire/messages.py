@@ -132,6 +132,8 @@ class RegisterClient(Message, tag=20):
     """Both always true, see `releases.py`."""
     explains_waits: bool = False
     """The client knows `wait_messages.py` and the queries of `ftray/waits`."""
+    has_keyring: bool = False
+    """The client follows the rotations of the token (`keyring.py`)."""
 
 
 class CollectGarbage(Message, tag=164):

@@ -450,3 +450,11 @@ class Replicate(NodeQuery["answers.Replicated"]):
 
     what = "replicate"
     changes_node = True
+
+
+class TakeTokenStep(NodeQuery["answers.TokenStep"]):
+    """The node takes a committed step of a rotation, unless it has already. Without a record it only answers."""
+
+    what = "token_step"
+    changes_node = True
+    record: bytes = b""

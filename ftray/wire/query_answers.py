@@ -256,3 +256,9 @@ class LoneTask(Activity, total=False):
 
     function: str
     task_id: str
+
+
+class TokenStep(TypedDict):
+    step: int
+    outdated_drivers: list[int]
+    """The process ids of the drivers whose release cannot follow a rotation."""

@@ -50,7 +50,9 @@ from ftray.wire.handshake import (
     ServerHandshake,
 )
 from ftray.wire.internal_errors import Policy, fails_alone, log_error
+from ftray.wire.keyring import Keyring
 from ftray.wire.messages import Message, decode, encode
+from ftray.wire.tokens import is_viewer_token
 from ftray.wire.unauthenticated import UnauthenticatedLinks
 
 log = logging.getLogger("ftray.wire")
@@ -67,6 +69,7 @@ RECEIVE_BYTES = 65536
 """Below malloc's mmap threshold: a larger buffer costs page faults on each receive."""
 REST_READS_MAX = 64
 TLS_WARNING_PAUSE_MS = 60_000
+VIEWER_FRAME_BYTES_MAX = 16 << 20
 
 
 class Handler(Protocol):
@@ -111,7 +114,7 @@ class Link:
     __slots__ = (
         "accept_handler", "closed", "decoder", "dirty", "endpoint", "error", "fd", "handler", "handshake",
         "incoming", "on_drained", "on_failed", "on_open", "out", "peer", "process", "python_minor", "reached",
-        "reactor", "refused", "role", "sock", "tag", "watchdog", "writing",
+        "reactor", "refused", "role", "sock", "tag", "watchdog", "writing", "token", "is_viewer",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: system.Socket | None, handler: Handler | None, role: int) -> None:
@@ -124,6 +127,9 @@ class Link:
         self.peer: Any = None
         self.tag: Any = None
         self.incoming = False
+        self.token = b""
+        """The token that the peer of an incoming link has proved to this process."""
+        self.is_viewer = False
         self.endpoint = ""
         """Where an outgoing link leads."""
         self.process = b""
@@ -238,7 +244,18 @@ class Link:
                 message = decode(header)
             except Exception as error:  # besides msgspec's errors: invalid UTF-8, excessive nesting, ...
                 raise ProtocolError(f"undecodable message: {error}") from None
-            handler.on_message(self, message, payload)
+            if not self.is_viewer or self._admit_from_viewer(message):
+                handler.on_message(self, message, payload)
+
+    def _admit_from_viewer(self, message: Message) -> bool:
+        """Answers a refused query. Raises ProtocolError."""
+        try:
+            from ftray.wire.viewers import refusal_of  # It imports the declarations of all queries.
+        except OSError as error:
+            raise ProtocolError(f"the rules for viewers cannot be loaded: {error}") from None
+        if (refusal := refusal_of(message)) is not None:
+            self.send(refusal)
+        return refusal is None
 
 
 class Reactor:
@@ -263,7 +280,7 @@ class Reactor:
         self.tls_dir = tls_dir
         self._tls_quiet_until_ms = float("-inf")
         self.config = config
-        self.token = token
+        self.keyring = Keyring(token)
         self.cluster_id = cluster_id
         self.name = name
         self.lock = lock if lock is not None else system.RLock()
@@ -295,6 +312,11 @@ class Reactor:
         self._timer_count = 0
         if opened:
             self.open()
+
+    @property
+    def token(self) -> bytes:
+        """The token in use. A rotation replaces it, so do not keep it."""
+        return self.keyring.read().in_use
 
     def open(self) -> None:
         """Creates the descriptors. Raises OSError."""
@@ -479,7 +501,7 @@ class Reactor:
             raise
 
     def _client_handshake(self, link: Link) -> ClientHandshake:
-        return ClientHandshake(self.token, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
+        return ClientHandshake(self.keyring.read, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
 
     def _advance(self, link: Link) -> None:
         connector, timer = self.connecting[link]
@@ -588,7 +610,7 @@ class Reactor:
         except (OSError, TlsError) as error:
             self._reject(conn, error)
             return
-        link.handshake = ServerHandshake(self.token, self.cluster_id, self.draw(NONCE_BYTES))
+        link.handshake = ServerHandshake(self.keyring.read, self.cluster_id, self.draw(NONCE_BYTES))
         link.accept_handler = accept_handler
         self._watch_handshake(link)
         if (oldest := self.unauthenticated.add(link)) is not None:
@@ -703,6 +725,10 @@ class Reactor:
             accept_handler, link.accept_handler = link.accept_handler, None
             link.role = handshake.role
             link.process = handshake.process
+            link.token = handshake.token
+            if is_viewer_token(link.token):
+                link.is_viewer = True
+                link.decoder = FrameDecoder(VIEWER_FRAME_BYTES_MAX)
             self._configure(link.sock, link.role)
             link.handler = accept_handler(link) if accept_handler is not None else None
             if link.handler is None:

@@ -41,6 +41,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `GetDeathCause.node_id`, `DeathCauseReply.start_marks` | None | all calls in flight pay for an actor's crash |
 | `NodeRemoved.is_spot`, `is_requested` | false | its drivers take a lost spot node for one without a label |
 | `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
+| `TakeTokenStep`, `keyring.py` | its refusal; no `RegisterClient.has_keyring` | a rotation does not begin |
+| viewer tokens | its handshake fails | viewers reach it through a head, and need a leader of this release |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |
 
 Such a peer also expects these flags to be true: `GcsHello.runs_durable` and `reports_loads`, `NodeHello.keeps_records`,

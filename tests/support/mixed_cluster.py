@@ -35,12 +35,12 @@ class MixedCluster:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._root = stack.enter_context(tempfile.TemporaryDirectory(prefix="ftray-"))
-        self._token = secrets.token_hex(32)
+        self.token = secrets.token_hex(32)
         self.heads = [f"127.0.0.1:{port}" for port in free_ports(3)]
         self.address = ",".join(self.heads)
 
     def python(self, release: Path, node: str, *arguments: str) -> subprocess.Popen[str]:
-        environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self._token, "FTRAY_SESSION_ROOT": f"{self._root}/{node}"}
+        environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self.token, "FTRAY_SESSION_ROOT": f"{self._root}/{node}"}
         environ["PYTHONDONTWRITEBYTECODE"] = ""  # Dozens of processes start, so each module is compiled only once.
         process = self._stack.enter_context(subprocess.Popen(
             [sys.executable, "-P", *arguments], env={**os.environ, **environ}, cwd=self._root, text=True,

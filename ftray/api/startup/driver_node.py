@@ -26,6 +26,7 @@ from ftray.session.launcher import NotStartedError
 from ftray.wire.endpoints import split_advertised
 from ftray.wire.placement import DRIVER_NODE_LABEL
 from ftray.wire.text import is_text
+from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 
 JOIN_TIMEOUT_MS = 5_000
 TOKEN_REMEDY = "set FTRAY_TOKEN to the content of the file `token` in a head's session folder"
@@ -44,6 +45,8 @@ def driver_node_spec(address: str, environ: Mapping[str, str]) -> dict[str, Any]
             f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set. To join from here, "
             f"{TOKEN_REMEDY}{describe_local_clusters(root)}"
         )
+    if is_viewer_text(token):
+        raise AuthenticationError(f"{VIEWER_REFUSAL}: {TOKEN_REMEDY}")
     try:
         bytes.fromhex(token)
     except ValueError:

@@ -16,7 +16,14 @@ from ftray.api.display.output import OutputPrinter
 from ftray.api.display.trace_files import TraceFiles
 from ftray.api.startup.job_outcome import job_failed, log_cost
 from ftray.config import Config
-from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError, TlsError
+from ftray.exceptions import (
+    AuthenticationError,
+    ClusterNotFoundError,
+    FtrayError,
+    GcsUnavailableError,
+    LocalRayletDiedError,
+    TlsError,
+)
 from ftray.ids import driver_prefix
 from ftray.runtime_env import HOOKS_VARIABLE, PRELOAD_VARIABLE, THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
@@ -26,7 +33,8 @@ from ftray.store.private_maps import detach_all
 from ftray.wire.background import PlainLoop
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
-from ftray.wire.handshake import ROLE_PEER, python_mismatch
+from ftray.wire.handshake import ROLE_PEER, TOKEN_MISMATCH, python_mismatch
+from ftray.wire.keyring import Keyring, is_inherited
 from ftray.wire.messages import RegisterClient, Registered, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import driver_socket, parse_process_endpoint
@@ -35,6 +43,7 @@ from ftray.wire.releases import too_old
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 from ftray.wire.tls_setting import tls_dir_of
+from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 from ftray.worker import assembly, log_delivery
 from ftray.worker import core as core_module
 from ftray.worker.core import Core
@@ -158,6 +167,20 @@ def join(
     return core, printer
 
 
+def given_token(session_dir: str) -> str:
+    """FTRAY_TOKEN, for joining a local node. Raises AuthenticationError.
+
+    After a rotation the driver uses its node's tokens, so the handshake would not notice a wrong one.
+    """
+    text = os.environ["FTRAY_TOKEN"]
+    if is_viewer_text(text):
+        raise AuthenticationError(f"cannot run a program with FTRAY_TOKEN: {VIEWER_REFUSAL}")
+    token = bytes.fromhex(text)
+    if token not in Keyring(token, session_dir).read().accepted and not is_inherited(os.environ):
+        raise AuthenticationError(TOKEN_MISMATCH)
+    return text
+
+
 def _workers_directory(has_working_dir: bool) -> str:
     """The working directory for the job's workers, or an empty string if they cannot share this process's."""
     if has_working_dir:
@@ -209,7 +232,7 @@ def _set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None) -> N
 def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
     """Maps the node's shared memory."""
     fd = fetch_store_fd(
-        core.runtime.raylet_endpoint, core.runtime.reactor.token, core.runtime.reactor.cluster_id, timeout_s
+        core.runtime.raylet_endpoint, core.runtime.reactor.keyring.read, core.runtime.reactor.cluster_id, timeout_s
     )
     try:
         return Arena(fd, size_bytes)

@@ -134,7 +134,7 @@ class JobRoutes:
 
     def _then_tidy(self, response: Response) -> Response:
         """Cleans up after the response, so that an unused dashboard does no work."""
-        if time.monotonic() >= self._tidy_after_s:
+        if time.monotonic() >= self._tidy_after_s and not self._connection.address.is_viewer:
             self._tidy_after_s = time.monotonic() + TIDY_PERIOD_S
             response.background = BackgroundTask(self._tidy)
         return response

@@ -15,7 +15,7 @@ from starlette.routing import BaseRoute, Route
 
 from ftray import VERSION
 from ftray.admin.connection import ClusterConnection
-from ftray.dashboard.credentials import SESSION_LIFETIME_S, Credentials
+from ftray.dashboard.credentials import SESSION_LIFETIME_S, accepted_credentials
 from ftray.dashboard.guard import cookie_name
 from ftray.dashboard.replies import Access, access, body_limit, json_body, json_reply
 
@@ -23,19 +23,21 @@ LOGIN_BYTES_MAX = 4096
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
-    credentials = Credentials(connection.address.token)
-
     @access(Access.PUBLIC)
     @body_limit(LOGIN_BYTES_MAX)
     async def log_in(request: Request) -> Response:
         body, now_s = await json_body(request), time.time()
+        accepted = accepted_credentials(connection.keyring.read())
         if "ticket" in body:
-            if not credentials.is_ticket(str(body["ticket"]), now_s):
-                raise HTTPException(401, "this link has expired or is another cluster's: run `ftray dashboard` again")
-        elif not credentials.is_token(str(body.get("token", ""))):
-            raise HTTPException(401, "this is not the cluster's token: copy it from a head's token file")
+            credentials = next((each for each in accepted if each.is_ticket(str(body["ticket"]), now_s)), None)
+            problem = "this link has expired or is another cluster's: run `ftray dashboard` again"
+        else:
+            credentials = next((each for each in accepted if each.is_token(str(body.get("token", "")))), None)
+            problem = "this is not the cluster's token: copy it from a head's token file"
+        if credentials is None:
+            raise HTTPException(401, problem)
         cookie = credentials.cookie(now_s, os.urandom(12))
-        reply = json_reply({"key": credentials.key(cookie)})
+        reply = json_reply({"key": credentials.key(cookie), "viewer": credentials.is_viewer})
         secure = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
         reply.set_cookie(
             cookie_name(request), cookie, SESSION_LIFETIME_S, httponly=True, samesite="strict", secure=secure

@@ -40,7 +40,8 @@ function draw() {
   patch(document.getElementById("app"), [
     h("a.skip", { href: location.hash || "#/", onclick: skip }, "Skip to the content"),
     h("header.side",
-      h("a.brand", { href: "#/" }, h("img", { src: "static/icon.svg", alt: "", width: 28, height: 28 }), "ftray"),
+      h("a.brand", { href: "#/" }, h("img", { src: "static/icon.svg", alt: "", width: 28, height: 28 }), "ftray",
+        store.isViewer && h("span.badge.idle", { title: "You are logged in with the viewer token, which changes nothing." }, "Viewer")),
       h("nav", { "aria-label": "Pages" }, [...PAGES].map(link)),
       h("div.tools",
         h("span.key", { class: tone, role: "status" }, status),

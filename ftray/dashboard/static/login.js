@@ -15,7 +15,9 @@ async function logIn(credential) {
       return;
     }
     localStorage.setItem("ftray-key", answer.key);
+    localStorage.setItem("ftray-viewer", answer.viewer ? "1" : "");
     enter();
+    return true;
   } catch {
     error.textContent = "The dashboard does not answer. Check that its head is running.";
   }
@@ -25,9 +27,10 @@ async function start() {
   const ticket = new URLSearchParams(location.hash.slice(1)).get("ticket");
   const key = localStorage.getItem("ftray-key");
   if (ticket) history.replaceState(null, "", location.pathname);
+  // The ticket comes first, since it may have other rights than the present session.
+  if (ticket && (await logIn({ ticket }))) return;
   // A link from another site arrives without the cookie, even if there is a session.
   if (key && (await fetch("api/session", { headers: { "x-ftray-key": key } })).ok) enter();
-  else if (ticket) logIn({ ticket });
 }
 
 document.getElementById("form").addEventListener("submit", (event) => {

@@ -171,6 +171,7 @@ export function gaps(answers) {
 
 /** A button that asks before it acts. `options` are `{name: label}` of check boxes, whose values `act` receives. */
 export function action(label, consequence, act, options = {}) {
+  if (store.isViewer) return null;
   const dialog = document.getElementById("dialog");
 
   function show(error, busy) {

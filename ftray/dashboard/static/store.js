@@ -15,6 +15,8 @@ export const store = {
   /** Whatever the current page keeps between redraws. */
   local: {},
   paused: false,
+  /** Only hides the buttons that the server would refuse. */
+  isViewer: Boolean(localStorage.getItem("ftray-viewer")),
   onchange: () => {},
 };
 

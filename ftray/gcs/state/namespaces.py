@@ -35,7 +35,7 @@ class Lifetime(enum.Enum):
 
 
 class Restore(enum.Enum):
-    """What the restore of a backup does with a key. A backup contains every stored key."""
+    """What the restore of a backup does with a key. A backup contains every stored key but those of tokens."""
 
     IF_MISSING = "added if the cluster lacks it"
     WITH_JOB = "copied to the new job of restored actors"
@@ -68,6 +68,13 @@ CLUSTER = _declare(
     "ftray.cluster",
     key="`id`",
     value="the cluster's id and settings",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+TOKEN_STEPS = _declare(
+    "ftray.token-steps.1",
+    key="number of a step of the token's rotations, in 8 bytes",
+    value="`gcs.token_steps.Step`, or empty once it is outdated",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.NEVER,
 )

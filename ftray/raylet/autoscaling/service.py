@@ -88,6 +88,8 @@ class AutoscalerService:
         self._request = ResourceRequest()
         self._scaler: Scaler | None = None
         self._provider: ProviderCalls
+        self._token = b""
+        """The token that the provider gives to new machines."""
         self._closed = False
 
     def start(self) -> None:
@@ -153,16 +155,8 @@ class AutoscalerService:
         stored = self._read(records.SPEC_KEY, StoredSpec)
         if stored is None:
             raise FtrayError("its configuration was deleted")
-        info = self._info
         types = launchable(stored)
-        access = ClusterAccess(
-            name=stored.spec.name,
-            cluster_id=info.cluster_id.hex(),
-            token=info.token.hex(),
-            tls_dir=info.tls_dir or None,
-            session_root=os.path.dirname(info.session_dir),
-        )
-        self._provider = ProviderCalls(self._services, partial(self._create, stored.spec, access))
+        self._open_provider(stored)
         self._leader.actors.set_launchable(types)
         self._nodes.announce(types)
         self._server.wake()
@@ -170,6 +164,18 @@ class AutoscalerService:
             self._scaler.configure(stored)
             self._step_soon()
         return stored
+
+    def _open_provider(self, stored: StoredSpec) -> None:
+        info = self._info
+        self._token = self._reactor.token
+        access = ClusterAccess(
+            name=stored.spec.name,
+            cluster_id=info.cluster_id.hex(),
+            token=self._token.hex(),
+            tls_dir=info.tls_dir or None,
+            session_root=os.path.dirname(info.session_dir),
+        )
+        self._provider = ProviderCalls(self._services, partial(self._create, stored.spec, access))
 
     def _read_request(self) -> None:
         self._request = self._read(records.REQUEST_KEY, ResourceRequest) or ResourceRequest()
@@ -194,6 +200,8 @@ class AutoscalerService:
     def _step(self) -> None:
         if (scaler := self._scaler) is None:
             return
+        if self._token != self._reactor.token:
+            self._open_provider(scaler.stored)
         store = self._replica.state.store
         now_ms = self._reactor.now_ms()
         tables = store.nodes.values(), store.actors.values(), store.placement_groups.values()

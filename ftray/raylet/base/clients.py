@@ -59,7 +59,7 @@ class Client:
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
         "spread", "started_s", "worker_id", "generation", "throttled", "explains_waits",
-        "takes_fences", "unused_revocations",
+        "takes_fences", "unused_revocations", "has_keyring",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -73,6 +73,7 @@ class Client:
         self.entrypoint = hello.entrypoint
         self.log_to_driver = hello.log_to_driver
         self.explains_waits = hello.explains_waits
+        self.has_keyring = hello.has_keyring
         self.generation = 0
         """The generation of a successor; see `succession/logic/generations.py`."""
         self.started_s = system.wall_time()

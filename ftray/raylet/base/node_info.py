@@ -27,6 +27,7 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     memory_bytes: int
     """The lowest limit of the machine and the control groups, when the node started."""
     token: bytes
+    """The token at the node's start. The reactor's keyring has the present one."""
     tls_dir: str = ""
     gpus: Gpus = NO_GPUS
     accelerators: dict[str, tuple[str, ...]] = {}

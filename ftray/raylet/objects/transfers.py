@@ -374,7 +374,8 @@ class Transfers:
         reactor = self._reactor
         try:
             tune(sock)
-            handshake = ClientHandshake(reactor.token, ROLE_TRANSFER, reactor.cluster_id, reactor.draw(NONCE_BYTES))
+            nonce = reactor.draw(NONCE_BYTES)
+            handshake = ClientHandshake(reactor.keyring.read, ROLE_TRANSFER, reactor.cluster_id, nonce)
             await stream.send_all(handshake.hello)
             while not handshake.done:
                 answer = handshake.receive(await stream.receive_exactly(1))

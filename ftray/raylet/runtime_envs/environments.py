@@ -33,7 +33,7 @@ from ftray.hash_seed import SEED_VARIABLE, parse_seed
 from ftray.raylet.base.services import Services
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, installation_key, run_installer
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
-from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, expand, key_of, redacted
+from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, expand, for_viewers, key_of, redacted
 from ftray.session.folders import remove_tree
 from ftray.wire.reactor import Reactor, Timer
 
@@ -150,10 +150,10 @@ class Environment:
         if self.installation is not None:
             self.python = os.path.join(self.installation.folder, "bin", "python")
 
-    def row(self) -> dict[str, Any]:
+    def row(self, is_viewer: bool) -> dict[str, Any]:
         state = "READY" if self.resolved else "CREATING" if self.preparing or not self.error else "FAILED"
         return {
-            "runtime_env": redacted(self.env),
+            "runtime_env": for_viewers(self.env) if is_viewer else redacted(self.env),
             "success": bool(self.resolved),
             "state": state,
             "ref_cnt": self.users,
@@ -177,9 +177,9 @@ class Environments:
         """The total size of ready parts."""
         self._installers = trio.CapacityLimiter(INSTALLERS_MAX)
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self, is_viewer: bool = False) -> list[dict[str, Any]]:
         """The environments in use, without credentials, for listings."""
-        return [environment.row() for environment in self.by_key.values()]
+        return [environment.row(is_viewer) for environment in self.by_key.values()]
 
     # --- reference counts ---------------------------------------------------------------------------------------------
 

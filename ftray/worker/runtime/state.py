@@ -65,7 +65,6 @@ class Runtime:
 
     def __init__(self, config: Config, token: bytes, cluster_id: bytes, is_driver: bool, tls_dir: str = "") -> None:
         self.config = config
-        self.token = token
         self.cluster_id = cluster_id
         self.is_driver = is_driver
         self.lock = system.RLock()
@@ -116,6 +115,10 @@ class Runtime:
         self.ticking = False
         self._idle_ms = IDLE_TICK_MS.first
         self._loop: BackgroundLoop | None = None
+
+    @property
+    def token(self) -> bytes:
+        return self.reactor.token
 
     def begin(self, worker_id: bytes, endpoint: str) -> None:
         """Makes this the runtime of the calling process. Raises OSError."""

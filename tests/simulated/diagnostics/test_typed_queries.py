@@ -72,6 +72,7 @@ task_attempts task_id
 task_stream window_s
 tasks filters=[] limit=0 prefix='' job_id=''
 timeline limit=1000 pid=None
+token_step record=b''
 usage node_types
 utilization window_s stride=0
 wait_facts processes={} resources=False everyone=False task_ids=[]

@@ -23,10 +23,12 @@ B = "127.0.0.1:2"
 NO_CLUSTER = ("certs", "check", "checkpoints", "sim", "chaos list")
 CREATES_CLUSTER = ("start", "up", "run", "slurm run", "chaos run", "microbenchmark")
 DESTRUCTIVE = {
+    "token retire", "token rotate",
     "stop", "down", "drain", "cancel", "kill-actor", "kill-node", "job stop", "job delete", "heads remove",
     "heads replace", "heads restore", "restart-actor",
 }  # fmt: skip
 HARMLESS = {
+    "token show",
     "status", "dashboard", "list", "get", "summary", "history", "memory", "stack", "debug", "timeline", "logs",
     "job submit", "job status", "job logs", "job list", "heads list", "heads add", "heads transfer", "heads backup",
     "export-actor", "usage", "profile",

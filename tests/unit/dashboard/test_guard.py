@@ -69,7 +69,8 @@ def serving():
         tokens.append(trio.lowlevel.current_trio_token())
         started.set()
         with scope:
-            await serve(guarded_app(routes, TOKEN, on_loopback=True, own_host=""), listener)
+            app = guarded_app(routes, lambda: routes, connection.keyring, on_loopback=True, own_host="")
+            await serve(app, listener)
 
     thread = threading.Thread(target=trio.run, args=(run,))
     thread.start()

@@ -127,6 +127,7 @@ def test_a_restore_adds_the_keys_of_unknown_namespaces_but_none_that_describe_th
     left_out = {name for name in names if cluster.kv_get(name, b"key") is None}
     assert left_out == {entry.name for entry in explicit if entry.restore is Restore.NEVER}
     assert left_out == {
+        "ftray.token-steps.1",
         "ftray.cluster",
         "ftray.dashboards",
         "ftray.history",

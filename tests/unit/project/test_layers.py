@@ -67,6 +67,7 @@ LOGIC = (
     "ftray.wire.store_messages",
     "ftray.wire.task_messages",
     "ftray.wire.handshake",
+    "ftray.wire.tokens",
     "ftray.wire.head_messages",
     "ftray.wire.messages",
     "ftray.wire.values",
@@ -210,7 +211,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.placement",
         "ftray.wire.domains",
     ),
-    "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
+    "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire", "ftray.runtime_env"),
     "ftray.succession.logic": (
         *LEAVES,
         "ftray.ownership",

@@ -1,0 +1,158 @@
+"""A node's part in the rotation of tokens: it follows the steps in the GCS, and passes them to its processes.
+
+Role: shell, under the reactor's lock. `admin/rotation.py` decides the steps.
+
+Rules
+- A step counts as taken only when it is in the session's files, in a head's directory, and in `--token-file`.
+- Links outlive the token that has opened them, so no call fails. Those of viewers are closed, and so are those of GCS
+  clients, which resend their requests if they have the new token.
+- A node whose token was retired while it was away stops, since it can never rejoin.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from ftray.atomic_files import replacing, unique_beside, write_all
+from ftray.exceptions import AuthenticationError
+from ftray.gcs import token_steps
+from ftray.gcs.client import GcsClient, Watch
+from ftray.gcs.state.namespaces import TOKEN_STEPS
+from ftray.gcs.state.tables import Change, KvRecord, Record, Table, kv_key
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.gcs_host import GcsHost
+from ftray.raylet.shutdown import ExitState
+from ftray.wire import keyring
+from ftray.wire.handshake import ROLE_GCS, TOKEN_MISMATCH
+from ftray.wire.reactor import Reactor
+
+if TYPE_CHECKING:
+    from ftray.raylet.base.query_server import Query
+    from ftray.wire.node_queries import TakeTokenStep
+
+log = logging.getLogger("ftray.raylet")
+
+LEFT_OUT = (
+    "the cluster's token was rotated while this node was away: start it again with the new one in FTRAY_TOKEN, which "
+    "`ftray token show` prints on a head's machine"
+)
+
+
+class NodeTokens:
+    def __init__(
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        gcs: GcsClient,
+        clients: Clients,
+        hosting: GcsHost | None,
+        exit_state: ExitState,
+        token_file: str | None,
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._gcs = gcs
+        self._clients = clients
+        self._hosting = hosting
+        self._exit = exit_state
+        self._token_file = token_file
+        self._watch: Watch | None = None
+        self._watched = b""
+        self._unsaved = ""
+        """Why the files lack the latest step."""
+
+    def start(self) -> None:
+        """Follows the GCS from now on."""
+        self._watch = self._gcs.watch([Table.KV], (), self._on_change)
+        self._watch_next_step()
+
+    def on_query(self, query: Query[TakeTokenStep]) -> None:
+        """Raises ValueError."""
+        if query.arguments.record:
+            self._follow(query.arguments.record)
+        if self._unsaved:
+            raise ValueError(self._unsaved)
+        outdated = [client.pid for client in self._clients.by_id.values() if client.driver and not client.has_keyring]
+        query.reply({"step": self._reactor.keyring.read().step, "outdated_drivers": outdated})
+
+    def tidy(self) -> None:
+        """Call it about once a second."""
+        if self._unsaved:
+            self.save()
+        if self._watch is not None and not self._gcs.connected:
+            heads = self._gcs.heads or self._gcs.endpoints
+            if 2 * sum(self._gcs.failures.get(each) == TOKEN_MISMATCH for each in heads) > len(heads):
+                self._leave()
+
+    def save(self) -> None:
+        """Writes the tokens of a cluster that has had a rotation. `tidy` tries again after a failure."""
+        tokens = self._reactor.keyring.read()
+        if not tokens.step:
+            return
+        try:
+            keyring.save(self._info.session_dir, tokens)
+            with replacing(f"{self._info.session_dir}/token", mode=0o600) as fd:
+                write_all(fd, tokens.in_use.hex().encode())
+            if self._hosting is not None and self._hosting.directory:
+                keyring.save(self._hosting.directory, tokens, durable=self._hosting.fsync)
+            if path := self._token_file:  # Several nodes may share it.
+                with replacing(path, durable=True, mode=0o600, temporary=unique_beside(path)) as fd:
+                    write_all(fd, tokens.in_use.hex().encode())
+        except OSError as error:
+            if not self._unsaved:
+                log.warning("this node cannot store the rotated token, and keeps trying: %s", error)
+            self._unsaved = f"it cannot store the token: {error}"
+        else:
+            self._unsaved = ""
+
+    def _watch_next_step(self) -> None:
+        if self._watch is not None:
+            self._gcs.remove_watch_key(self._watch, self._watched)
+            self._watched = kv_key(TOKEN_STEPS, token_steps.key_of(self._reactor.keyring.read().step + 1))
+            self._gcs.add_watch_key(self._watch, self._watched)
+
+    def _on_change(self, change: Change) -> None:
+        if not isinstance(change.record, KvRecord):
+            return
+        if change.record.value:
+            self._on_records({change.key: change.record})
+        else:  # That rotation is over.
+            self._gcs.read_all(Table.KV, self._on_records, prefix=kv_key(TOKEN_STEPS, b""))
+
+    def _on_records(self, records: dict[bytes, Record]) -> None:
+        if records and isinstance(latest := records[max(records)], KvRecord):
+            try:
+                self._follow(latest.value)
+            except ValueError as error:
+                log.warning("a record of the token's rotation is malformed, and is ignored: %s", error)
+
+    def _follow(self, record: bytes) -> None:
+        """Raises ValueError."""
+        known = self._reactor.keyring.read()
+        try:
+            tokens = token_steps.follow(known, record, self._info.cluster_id)
+        except AuthenticationError:
+            self._leave()
+            return
+        if tokens == known:
+            return
+        log.info("rotation %d of the tokens is %s", tokens.rotation, tokens.phase.name.lower())
+        self._reactor.keyring.adopt(tokens)
+        self.save()
+        self._watch_next_step()
+        self._reactor.call_later(0, self._close_retired_links)
+
+    def _close_retired_links(self) -> None:
+        accepted = self._reactor.keyring.read().with_viewers()
+        for link in list(self._reactor.links.values()):
+            if link.token and link.token not in accepted:
+                is_gcs_client = link.role == ROLE_GCS and link.peer is not None and not link.peer.node_id
+                if link.is_viewer or is_gcs_client:
+                    self._reactor.drop(link, "its token was retired")
+
+    def _leave(self) -> None:
+        self._exit.failure = LEFT_OUT
+        self._exit.code = 1
+        self._exit.stop(LEFT_OUT)
