@@ -33,13 +33,17 @@ from msgspec import Struct, field
 
 DEATHS_MAX = 3
 STARTS_FAILED_MAX = 3
-AHEAD_US = 2_000.0
+AHEAD_US = 16_000.0
 """A worker accepts batches ahead while its expected work is below this many microseconds."""
 AHEAD_MAX = 64
 """Maximum number of runs in flight per worker."""
-BUNDLE_US = 1_500.0
+BUNDLE_US = 8_000.0
 """The most expected work in a bundle. It is below `AHEAD_US`, so that the next bundle can be sent ahead."""
-BUNDLE_MAX = 128
+BRIEF_US = 2_000.0
+"""A worker with more expected work has at most `LONGER_RUNS_MAX` runs, whose items may be large. A longer batch goes
+ahead only if each other worker has one left, since the first free worker would otherwise start it sooner."""
+LONGER_RUNS_MAX = 3
+BUNDLE_MAX = 256
 """Maximum number of batches in a bundle."""
 
 STARTING = "starting"
@@ -220,7 +224,7 @@ class PoolScheduler:
         function = first.function
         batch_us = inf if first.solo else function.item_us * first.size
         if not self._idle:
-            if not self._with_room or batch_us >= AHEAD_US:
+            if not self._with_room or batch_us >= (AHEAD_US if len(pending) >= self.size else BRIEF_US):
                 return None  # It waits for a worker, and later batches wait behind it.
             may_grow = len(pending) < function.bundle_max and pending[-1].function is function
             if may_grow and self._runs_in_flight >= 2 * self.size:
@@ -228,7 +232,7 @@ class PoolScheduler:
         worker = next(iter(self._idle or self._with_room))
         batches = [pending.popleft()]
         if worker.takes_bundles:
-            share = len(pending) // max(1, len(self._idle)) + 1  # The other idle workers get as many.
+            share = len(pending) // (len(self._idle) or self.size) + 1  # The other workers can get as many.
             self._extend(batches, min(function.bundle_max, BUNDLE_US // batch_us, share))
         run = Run(worker.number, batches, batch_us * len(batches), bool(worker.runs), first.size, len(batches))
         worker.runs[run] = run.expected_us
@@ -257,8 +261,8 @@ class PoolScheduler:
         if not runs:
             worker.is_returning = False
             self._idle[worker] = None
-        elif not worker.is_returning and sum(runs.values()) < AHEAD_US:
-            if len(runs) < min(self.depth_max, self.batches_max - worker.ran):
+        elif not worker.is_returning and len(runs) < min(self.depth_max, self.batches_max - worker.ran):
+            if sum(runs.values()) < (AHEAD_US if len(runs) < LONGER_RUNS_MAX else BRIEF_US):
                 self._with_room[worker] = None
 
     # --- what becomes of runs ----------------------------------------------------------------------------------------

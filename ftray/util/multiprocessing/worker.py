@@ -60,7 +60,7 @@ BUNDLE_BYTES_MAX = 64 * 1024
 KEPT_MAX = 256
 """Size of a worker's cache of unpickled functions."""
 
-LONG_S = 0.004
+LONG_S = 0.02
 """Batches queued behind one that runs longer than this are returned."""
 POLL_S = Backoff(LONG_S, 0.1)
 HANDED_BACK = "ftray: not begun"
@@ -143,7 +143,10 @@ class PoolWorker:
     def run_bundle(self, kind: int, function: bytes, keep: bool, batches: list[bytes]) -> Answer | str:
         """Runs pickled batches until the bundle ends. Replies with the last one's outcome, and the mean run time."""
         bundle = self._unreported = _Bundle()
-        return self._run_batches(kind | PICKLED, function, keep, batches, bundle)
+        answer = self._run_batches(kind | PICKLED, function, keep, batches, bundle)
+        if (execution := get_core().execution) is not None:
+            execution.executor.answer_next("report", self.report)  # Its reply would wait for the next bundle.
+        return answer
 
     def report(self) -> Answer:
         """Ends the preceding bundle, and replies with its other outcomes. A bundle that was handed back has none."""
@@ -176,7 +179,8 @@ class PoolWorker:
         try:
             for count, items in enumerate(batches, 1):
                 ok, value = self._run_batch(kind & ~(LAST | AHEAD), function, keep, items)
-                if count < len(batches) and not bundle.add(ok, value):
+                is_late = time.perf_counter() - started > LONG_S  # The monitor cannot run while a batch holds the GIL.
+                if count < len(batches) and (is_late or not bundle.add(ok, value)):
                     self._has_returned_batches = True
                     break
             return ok, value, max(1.0, (time.perf_counter() - started) * 1e6 / count)
@@ -225,7 +229,7 @@ class PoolWorker:
 
 
 class _LongBatchMonitor:
-    """Polls every few milliseconds while calls run, and calls `on_long` repeatedly during a long one."""
+    """Polls while calls run, and calls `on_long` repeatedly during a long one."""
 
     def __init__(self, on_long: Callable[[], None]) -> None:
         self._on_long = on_long
@@ -262,7 +266,7 @@ class _LongBatchMonitor:
                     self._on_long()
             pause_s = POLL_S.after(pause_s) if is_long else LONG_S
             idle = idle + 1 if seen is None else 0
-            if idle > 10:
+            if idle > 2:
                 self._wanted.clear()
                 if self._running is None:
                     self._wanted.wait()

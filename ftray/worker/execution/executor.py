@@ -201,6 +201,18 @@ class Executor:
         else:
             receiver.post(message)
 
+    def answer_next(self, method: str, answer: Callable[[], object]) -> None:
+        """Like `answer_queued`, for the next call only. A running method calls it, and both replies leave together."""
+        pending = self._receiver.pending
+        with self._receiver.reactor.lock:
+            if self._deferred.backlogs or not pending:
+                return
+            link, message, _ = pending[0]
+            if link is None or message.method != method:
+                return
+            pending.popleft()
+        self._results.succeed(link, message, answer(), system.perf_counter(), False)
+
     def answer_queued(self, answers: Mapping[str, Callable[[], object]]) -> None:
         """Replies to the queued calls of some of an actor's methods, in order and without running them. `answers` has
         the function that gives the reply for each of these methods. From any thread."""

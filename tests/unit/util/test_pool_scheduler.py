@@ -9,6 +9,7 @@ import pytest
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_MAX,
     AHEAD_US,
+    BRIEF_US,
     BUNDLE_MAX,
     BUNDLE_US,
     DEATHS_MAX,
@@ -81,7 +82,7 @@ def test_batches_run_in_order_one_for_each_worker() -> None:
 
 def test_short_ones_go_ahead_as_far_as_they_are_expected_to_be_short() -> None:
     scheduler = scheduler_of(2)
-    function = known(AHEAD_US / 4)
+    function = known(BRIEF_US / 4)
     batches = [batch(index, function) for index in range(20)]
     for each in batches:
         scheduler.submit([each])
@@ -96,6 +97,16 @@ def test_short_ones_go_ahead_as_far_as_they_are_expected_to_be_short() -> None:
     for index in range(1000):
         tiny.submit([batch(index, known(1.0))])
     assert len(runs(tiny)) == AHEAD_MAX
+
+
+@pytest.mark.parametrize(
+    ("item_us", "count", "sent"), [(BRIEF_US, 20, 6), (AHEAD_US / 2, 20, 4), (AHEAD_US / 2, 3, 2), (AHEAD_US, 20, 2)]
+)
+def test_few_longer_batches_go_ahead_and_never_the_last(item_us, count, sent) -> None:
+    scheduler = scheduler_of(2)
+    function = known(item_us)
+    scheduler.submit(batch(index, function) for index in range(count))
+    assert len(runs(scheduler)) == sent
 
 
 def test_what_is_behind_a_long_one_comes_back_in_order() -> None:
