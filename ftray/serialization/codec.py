@@ -436,9 +436,11 @@ def serialize_args(
     if not kwargs:
         if not args:
             return EMPTY_ARGS
-        if _SCALARS.issuperset(map(type, args)):
+        if _PLAIN.issuperset(map(type, args)):
             for value in args:
                 if type(value) is str and len(value) > inline_bytes_max:
+                    break
+                if type(value) is bytes and len(value) * len(args) > min(inline_bytes_max, LARGE_BYTES) // 2:
                     break
             else:
                 inband = dumps(args, PROTOCOL)

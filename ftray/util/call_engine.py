@@ -130,11 +130,13 @@ class CallEngine(ABC, Generic[Request]):
                     raise
 
     def _deliver_all(self) -> None:
+        replies = []  # Releasing them together is quicker.
         while True:
             with self.lock:
                 if not self._undelivered:
                     return
                 answered = self._undelivered.popleft()
+            replies.append(answered[1])
             try:
                 self._deliver(*answered)
             except BaseException:

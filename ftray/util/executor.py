@@ -216,9 +216,9 @@ def _iterate(
 
 def _result_of(future: Future[Any], deadline: float | None) -> Any:
     try:
-        try:
-            return future.result(None if deadline is None else deadline - time.monotonic())
-        finally:
-            future.cancel()
+        return future.result(None if deadline is None else deadline - time.monotonic())
+    except BaseException:
+        future.cancel()
+        raise
     finally:
         del future

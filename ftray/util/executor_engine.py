@@ -54,6 +54,7 @@ from ftray.util.executor_calls import (
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
 from ftray.wire.threads import start_thread
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
 
 log = logging.getLogger("concurrent.futures")
@@ -61,6 +62,8 @@ log = logging.getLogger("concurrent.futures")
 
 AHEAD_US = 4000
 """Measured run time dispatched per worker, including the running call."""
+SHORT_US = 16_000
+"""Of a shorter function, at least two calls are dispatched per worker."""
 OVERHEAD_US = 10
 """Overhead added to each call's run time."""
 INLINE_BYTES_MAX = 16 * 1024
@@ -129,7 +132,7 @@ class Target:
 
     def cost_us(self) -> int:
         mean_us = self.remote._ftray_info.mean_us
-        return AHEAD_US if mean_us < 0 else min(AHEAD_US, int(mean_us) + OVERHEAD_US)
+        return min(AHEAD_US // 2, int(mean_us) + OVERHEAD_US) if 0 <= mean_us < SHORT_US else AHEAD_US
 
 
 @dataclass(slots=True, eq=False)
@@ -190,7 +193,8 @@ class Engine(CallEngine[Call]):
         """Calls to dispatch again, the next one last. They count as running only for their futures."""
         self.abandoned = False
         self.remotes: list[RemoteFunction[Any]] = [
-            RemoteFunction(each if self.turns is None else in_turn(each), options) for each in in_worker
+            _remote(core, each, options) if self.turns is None else RemoteFunction(in_turn(each), options)
+            for each in in_worker
         ]
         self.own_class: tuple[Any, ClassQueue] | None = None
         self.context = contextvars.copy_context()
@@ -250,6 +254,7 @@ class Engine(CallEngine[Call]):
         """Returns a separately timed remote function in this executor's scheduling class."""
         made = self.remotes[chunked].options(name=name)
         made._ftray_bind(self.core)
+        made._ftray_info.first_site = call_site()
         if self.own_class is None:
             self.own_class = _take_class(self.core, made._ftray_class, self.max_workers)
             if self.initializer is not None:
@@ -339,6 +344,7 @@ class Engine(CallEngine[Call]):
 
     def wait(self, timeout_s: float | None) -> bool:
         """Waits for results. Returns whether any arrived, including calls failed by the end of the session."""
+        self.core.runtime.reactor.busy_poller.skip_next()  # Spinning would compete with the threads that it has woken.
         try:
             return self._arrivals.wait(timeout_s)
         except (OSError, ValueError):
@@ -427,6 +433,16 @@ class Engine(CallEngine[Call]):
         thread = self.thread
         if thread is not None and thread is not threading.current_thread() and self.pid == os.getpid():
             thread.join()
+
+
+_exports: weakref.WeakKeyDictionary[Core, dict[Any, dict[Any, Any]]] = weakref.WeakKeyDictionary()
+
+
+def _remote(core: Core, function: Callable[..., Any], options: dict[str, Any]) -> RemoteFunction[Any]:
+    """A session's executors share the export of their worker side, because joblib makes one for each loop."""
+    if core.checkpoints is not None or options.get("checkpoint"):
+        return RemoteFunction(function, options)
+    return RemoteFunction(function, options, _exports.setdefault(core, {}).setdefault(function, {}))
 
 
 def _may_take_turns(core: Core, options: dict[str, Any]) -> bool:

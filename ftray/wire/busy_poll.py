@@ -43,6 +43,10 @@ class BusyPoller:
         self._credit = CREDIT_MAX
         self._extends = True
 
+    def skip_next(self) -> None:
+        """Makes the next wait block at once."""
+        self._left = self._left or 1
+
     def spin(self) -> Events:
         """Returns the events that arrive while spinning. If there are none, the caller blocks."""
         if self._credit < CREDIT_MAX:

@@ -30,6 +30,7 @@ from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.serialization.pickler import is_ndarray
 from ftray.util.executor import FtrayExecutor
+from ftray.util.joblib.functions import LastFunction
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.user_calls import SeparateCalls
 
@@ -154,6 +155,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self._shared = _Shared()
         self._shares_arrays = True
         self._batches: _Batches | None = None
+        self._function: LastFunction | None = None
         self.parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -191,9 +193,12 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
     def start_call(self) -> None:
         self._batches = _Batches()
+        # A program may change its globals between the results of a generator. Checkpoints are named by the arguments.
+        if not self.parallel.return_generator and get_core().checkpoints is None:
+            self._function = LastFunction()
 
     def stop_call(self) -> None:
-        self._batches = None  # An idle backend can be pickled.
+        self._batches = self._function = None  # An idle backend can be pickled.
 
     @contextmanager
     def retrieval_context(self) -> Iterator[None]:
@@ -208,7 +213,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         executor = self._executor
         if executor is None:
             raise RuntimeError("this call of Parallel has ended")
-        batch, arrays = self._shared.pack(func) if self._shares_arrays else (func, [])
+        batch, arrays = self._pack(func)
         future: Future[Any] = executor.submit(run_batch, batch, *arrays)
         if callback is not None:
             (self._batches or _Batches()).add(future, callback)
@@ -216,6 +221,12 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
     apply_async = submit
     """The name of `submit` before joblib 1.5."""
+
+    def _pack(self, batch: Any) -> tuple[Any, list[ObjectRef[Any]]]:
+        function = self._function
+        if function is not None and (packed := function.pack(batch)) is not None:
+            return packed, []
+        return self._shared.pack(batch) if self._shares_arrays else (batch, [])
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         """Returns a batch's results or raises its exception."""

@@ -244,3 +244,13 @@ def test_the_options_of_one_call_replace_those_of_the_backend() -> None:
         assert backend.submit(Batch()).result(timeout=20) == {"CPU": 1.0, "widget": 1.0}
     finally:
         backend.terminate()
+
+
+def test_a_function_of_the_main_program_keeps_its_globals_as_with_a_pickle_for_each_batch() -> None:
+    program = {"__name__": "__main__", "seen": [], "factor": 2}
+    exec("def note(x):\n    seen.append(x)\n    return len(seen) * factor, x is seen", program)
+    note = delayed(program["note"])
+    with Parallel(2, backend="ftray", batch_size=1) as parallel:
+        assert parallel(note(x) for x in range(6)) == [(2, False)] * 6
+        program["factor"] = 3
+        assert parallel(note(x) for x in (0, program["seen"])) == [(3, False), (3, True)]

@@ -1,0 +1,61 @@
+"""Pickles the function of a `Parallel` call once, although each batch carries it.
+
+Role: shell. A function of the main program is pickled by value, which is most of the cost of a short batch. Each batch
+still unpickles a copy of its own.
+
+Rule: only a batch with one plain function and scalar arguments qualifies. Other values may share objects with the
+function's globals, and only a common pickle preserves that.
+"""
+
+from __future__ import annotations
+
+import pickle
+from copy import copy
+from typing import Any
+
+from ftray.exceptions import SerializationError
+from ftray.serialization.codec import serialize
+from ftray.util.call_engine import is_plain_function
+
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+
+
+class _Pickled:
+    """Unpickles as the function whose pickle it holds."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self._data,)
+
+
+class LastFunction:
+    """The pickle of the function that the latest batches have called."""
+
+    def __init__(self) -> None:
+        self._last: tuple[Any, Any] = (None, None)
+
+    def pack(self, batch: Any) -> Any | None:
+        """Returns the batch with its function already pickled, or None if it does not qualify."""
+        function = batch.items[0][0]
+        if not is_plain_function(function) or function.__module__ != "__main__":
+            return None
+        for other, args, kwargs in batch.items:
+            if other is not function or not _SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+                return None
+        known, sent = self._last
+        if known is not function:
+            sent = _sent_form(function)
+            self._last = function, sent
+        packed = copy(batch)
+        packed.items = [(sent, args, kwargs) for _, args, kwargs in batch.items]
+        return packed
+
+
+def _sent_form(function: Any) -> Any:
+    try:
+        pickled = serialize(function)
+    except SerializationError:  # The batch reports it.
+        return function
+    return function if pickled.refs or pickled.buffers else _Pickled(pickled.inband)
