@@ -18,9 +18,11 @@ from ftray import VERSION
 from ftray.perf.runner import SOURCE
 from ftray.session.machine import usable_cpus
 
-PACKAGES = ("ray", "dask", "joblib", "numpy", "pandas", "scikit-learn")
+PACKAGES = ("python", "ray", "dask", "joblib", "numpy", "pandas", "scikit-learn")
 _PRINT_VERSIONS = (
-    "import importlib.metadata as m, json; print(json.dumps({x.name: x.version for x in m.distributions()}))"
+    "import importlib.metadata as m, json, platform as p; "
+    "python = p.python_implementation() + ' ' + p.python_version(); "
+    "print(json.dumps({'python': python} | {x.name: x.version for x in m.distributions()}))"
 )
 
 
