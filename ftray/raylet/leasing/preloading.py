@@ -20,9 +20,10 @@ from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import SHARED_IMPORTS
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
 from ftray.ids import content_hash
-from ftray.memory.usage import process_bytes
+from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.preload.libraries import is_installed, library_of
 from ftray.preload.planner import Load, Planner, Profile, Work
+from ftray.preload.spare_cpu import SAMPLE_MS, SpareCpu
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo
@@ -42,7 +43,6 @@ log = logging.getLogger("ftray.raylet")
 SHARED_MAX = 100
 """The most entries that a node writes for one job."""
 SPARES_MAX = 4
-CPU_POLL_MS = 50
 PROFILE_BYTES_MAX = 64_000
 """Workers with more in their variables and paths are not preloaded, since a request would not fit in a message."""
 
@@ -91,6 +91,7 @@ class Preloading:
         self._recent: dict[tuple[bytes, str], tuple[Use, Profile]] = {}
         """By the pool's key, the newest last: the kinds of workers that get a spare."""
         self.on_spares_changed: Event[[]] = Event()
+        self._spare_cpu = SpareCpu()
         self._poll = Debounced(reactor, self._advance)
 
     @property
@@ -279,10 +280,10 @@ class Preloading:
         planner = self._planner
         now_ms = self._reactor.now_ms()
         is_quiet = not self._importing and not self._pool.requests
-        planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and is_quiet and self._has_free_cpu())
+        planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and is_quiet and self._has_free_cpu(now_ms))
         self._run_effects()
         if planner.is_waiting_for_cpu(now_ms):
-            self._poll.schedule(CPU_POLL_MS)
+            self._poll.schedule(SAMPLE_MS)
 
     def _run_effects(self) -> None:
         effects, self._planner.effects = self._planner.effects, []
@@ -338,17 +339,15 @@ class Preloading:
         limits = [usage.limit_bytes for usage in memory_readings(memory_groups())]
         return int(min(filter(None, [*limits, config.memory_limit_bytes])) * config.preload_memory_percent / 100)
 
-    def _has_free_cpu(self) -> bool:
-        """By the workers that are running at this instant."""
-        left = len(os.sched_getaffinity(0))
-        with contextlib.suppress(OSError):
-            for worker_id in self.uses:
-                process = self._processes.by_id.get(worker_id)
-                stat = system.read_kernel_file(f"/proc/{process.pid}/stat") if process is not None else None
-                left -= (stat or "").rpartition(")")[2][1:2] == "R"
-                if not left:
-                    return False
-        return True
+    def _has_free_cpu(self, now_ms: float) -> bool:
+        """Whether this node's workers and drivers have left a CPU unused since the last poll."""
+        if not self._spare_cpu.is_due(now_ms):
+            return False
+        try:
+            used_s = {each.pid: cpu_seconds(each.pid, waited_for=False) for each in self._clients.by_id.values()}
+        except OSError:  # out of descriptors
+            return False
+        return self._spare_cpu.on_sample(used_s, len(os.sched_getaffinity(0)), now_ms)
 
 
 def _request_for_spare(job_id: bytes, environment: str, use: Use, profile: Profile) -> Request:

@@ -74,6 +74,8 @@ LATER = (
 )
 """A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for
 them, so by default they are imported after `LATER_MS` without a request, and requests are served in between."""
+LATER_BUSY_S = 5.0
+"""For so long, these imports also wait for a free CPU, so that they do not slow a short program down."""
 BEGIN_MS = 1_000
 END_MS = 3_000
 POLL_MS = 20
@@ -137,6 +139,7 @@ class ForkServer:
     def _serve(self, wake_r: int, later: deque[str]) -> None:
         """Forks and reaps workers until it is told to stop. While idle, it imports the modules in `later`."""
         quiet_ms = LATER_MS
+        due_s = system.monotonic() + LATER_BUSY_S
         while not self._stopping:
             has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
             ready = self._poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
@@ -146,8 +149,9 @@ class ForkServer:
             if self._ending or self._outlived:
                 self._kill_overdue()
             elif not ready and not self._queue and not has_deadline and later:
-                _import_for_workers(later.popleft())
-                quiet_ms = 0
+                quiet_ms = LATER_MS if system.monotonic() < due_s and _are_cpus_busy() else 0
+                if not quiet_ms:
+                    _import_for_workers(later.popleft())
                 continue
             self._read_requests()
             try:
@@ -323,6 +327,15 @@ def _kill_group(pid: int) -> None:
         pass
     except PermissionError:  # a member runs as another user; the leader is still ours
         system.kill(pid, signal.SIGKILL)
+
+
+def _are_cpus_busy() -> bool:
+    """Whether more threads can run than there are CPUs, this one included."""
+    try:
+        runnable = (system.read_kernel_file("/proc/loadavg") or "").split()[3].partition("/")[0]
+        return int(runnable) > len(os.sched_getaffinity(0))
+    except (OSError, IndexError, ValueError):
+        return False
 
 
 def _import_for_workers(name: str) -> None:
