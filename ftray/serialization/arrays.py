@@ -24,6 +24,10 @@ _HEAD_BYTES = 24
 """Header of a packed value with one buffer (`codec.py`): pickle length, then buffer length."""
 _ZERO = array("B", b"\0")
 """Unlike a `bytearray`, an `array` tells its address."""
+_BYTES_OFFSET = bytes.__basicsize__ - 1
+"""The distance from the address of a `bytes` object to its contents."""
+_PADDING = bytes(_ALIGNED)
+_SHIFTED_BYTES_MAX = 8_192
 _pickle_bytes = Struct("<8xQ").unpack_from
 
 _known: dict[bytes, tuple[Any, ...]] = {}
@@ -46,7 +50,15 @@ def load_array(data: bytes) -> Any:
     known = _known.get(data[:start])
     if known is None:
         return None
-    _, shape, dtype, order = known
+    make, shape, dtype, order = known
+    if (size := len(data)) <= _SHIFTED_BYTES_MAX:
+        # An object nearly always gets the address of the one of its size that was freed last. So a first copy tells how
+        # much of the header the second must drop. This avoids memoryviews, which are slow to make and to collect.
+        padded = data + _PADDING
+        shift = (id(padded[:size]) + _BYTES_OFFSET) % _ALIGNED
+        shifted = padded[shift : shift + size]
+        if (id(shifted) + _BYTES_OFFSET) % _ALIGNED == shift:
+            return make(shape, dtype, shifted, start - shift, None, order)
     value = sys.modules["numpy"].frombuffer(aligned(data), dtype, -1, start)
     return value if len(shape) == 1 else value.reshape(shape, order=order)
 

@@ -549,6 +549,8 @@ class ObjectAccess(StoreClient):
                 data: Any = entry.value
                 if data[0] == PLAIN and b"ftray" not in data:
                     values.append(deserialize(data))
+                elif data[0] == PACKED and type(data) is bytes and (array := load_array(data)) is not None:
+                    values.append(array)
                 elif data[0] == PLAIN and is_pointer(data):
                     pointers[index] = ref._id, data
                     values.append(None)

@@ -1,3 +1,5 @@
+from __future__ import annotations
+
 import pytest
 
 from ftray.preload.spare_cpu import SAMPLE_AGE_MAX_MS, SAMPLE_MS, SpareCpu

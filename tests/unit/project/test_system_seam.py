@@ -76,6 +76,7 @@ ALLOWED = {
     "checkpoints/lifetimes.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
     "checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
+    "raylet/workers/fork_server.py": {"os.sched_getaffinity"},  # only for imports, which a simulation does not make
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
     "api/startup/init_types.py": {"os.path.abspath"},  # for a real node process
     "api/job_config.py": {"os.path.abspath"},  # for the real import path

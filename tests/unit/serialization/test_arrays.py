@@ -124,12 +124,13 @@ def test_a_stored_array_is_a_read_only_view(array: Any) -> None:
 
 def test_arrays_that_arrive_as_bytes_are_aligned() -> None:
     kept = []  # Otherwise each would get the address of the last.
-    for size in range(1, 2_000, 97):
+    for size in range(1, 10_000, 97):
         array = np.arange(size, dtype=np.uint8)
         first, data = loaded(array)
         (argument,), named = deserialize_args(
             serialize_args((array,), {"x": [array + 1]}, type(...)).payload.to_bytes()
         )
         kept += [first, load_array(data), deserialize(data), deserialize(bytearray(data)), argument, named["x"][0]]
+        assert all(np.array_equal(each, array) for each in kept[-6:-1])
     assert {each.ctypes.data % 64 for each in kept} == {0}
     assert not any(each.flags.writeable for each in kept)
