@@ -56,7 +56,7 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
     for python in PYTHONS:
         runtime = locked("runtime.txt", python)
         dev = locked("dev.txt", python)
-        image = locked("kubernetes.txt", python), wanted(None) + wanted("kubernetes")
+        image = locked("kubernetes.txt", python), wanted(None) + wanted("kubernetes") + wanted("profile")
         libraries = locked("libraries.txt", python), wanted(None)
         for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev")), image, libraries):
             for requirement in requirements:
@@ -101,7 +101,7 @@ def test_the_locks_of_npm_name_no_registry(path: Path) -> None:
 
 OF_WHO_USES_THEM = {
     "dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest", "_pytest",
-    "grpc", "polars", "pyarrow", "torch",
+    "gevent", "grpc", "polars", "pyarrow", "torch",
 }  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""
 PERF = ROOT / "ftray" / "perf"
