@@ -32,6 +32,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.session import launcher, scratch, signals
 from ftray.session.folders import mark_whole_cluster
@@ -343,14 +344,14 @@ class Cluster:
         Raises TimeoutError after `timeout` seconds, listing missing and extra nodes; ClusterError if a node failed to
         start.
         """
-        deadline = time.monotonic() + timeout
+        deadline = system.monotonic() + timeout
         nodes = self.list_all_nodes()
         for node in nodes:
-            node.wait_ready(max(0.0, deadline - time.monotonic()))
+            node.wait_ready(max(0.0, deadline - system.monotonic()))
         expected = {node.pid for node in nodes}
         # A node that has just died may still be reported as alive.
         while (alive := self._alive() - {node.pid for node in nodes if node.process.poll() is not None}) != expected:
-            if time.monotonic() > deadline:
+            if system.monotonic() > deadline:
                 missing = sorted(expected - alive)
                 left = sorted(alive - expected)
                 raise TimeoutError(
@@ -461,7 +462,7 @@ class Cluster:
 
     def leader(self, timeout_s: float = 10.0) -> int:
         """Returns the index of the head that reports itself leader, waiting for an election. Raises ClusterError."""
-        deadline = time.monotonic() + timeout_s
+        deadline = system.monotonic() + timeout_s
         while True:
             for index, head in enumerate(self.heads):
                 if head is None:
@@ -471,7 +472,7 @@ class Cluster:
                         return index
                 except (OSError, FtrayError):
                     continue
-            if time.monotonic() > deadline:
+            if system.monotonic() > deadline:
                 raise ClusterError(f"no leader was elected within {timeout_s:g} s")
             time.sleep(POLL_S)
 

@@ -176,7 +176,7 @@ class NodeDiedError(_DeathError):
 
 
 class LocalRayletDiedError(NodeDiedError):
-    """The node process of this machine is dead; its log says why. Call `ftray.shutdown()`, then `ftray.init()`."""
+    """This program's node is dead, or its cluster was stopped or replaced. Call `ftray.init()` for a new session."""
 
 
 # --- tasks ----------------------------------------------------------------------------------------------------------

@@ -384,3 +384,9 @@ def override(calls: Mapping[str, object]) -> dict[str, object]:
     previous = {name: globals()[name] for name in calls}
     globals().update(calls)
     return previous
+
+
+if "gevent.monkey" in sys.modules:
+    from ftray.portability import green_threads
+
+    override(green_threads.system_calls())

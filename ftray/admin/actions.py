@@ -17,7 +17,7 @@ from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.gcs.state.tables import Table
 from ftray.wire.filters import LIMIT_MAX
 from ftray.wire.head_queries import GetHeadStatus
-from ftray.wire.node_queries import CancelAtOwner
+from ftray.wire.node_queries import AnnounceStop, CancelAtOwner
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED
 
 
@@ -94,6 +94,12 @@ def kill_node(connection: ClusterConnection, node: str) -> dict[str, Any]:
         cause = DeathCauseRecord(row["node_id"], record.pid, what="node", reason=KILLED_BY_REQUEST)
         _run(connection, MarkNodeDead(record.node_id, record.incarnation, cause))
     return result
+
+
+def announce_stop(connection: ClusterConnection) -> None:
+    """Ends the sessions of the drivers on other nodes than heads. They would take the heads' end for a restart."""
+    heads = [each for each in dict.fromkeys(connection.head_endpoints) if each.startswith("tcp:")]
+    connection.ask([(endpoint, AnnounceStop()) for endpoint in heads], connection.timeout_s)
 
 
 def _check_majority(connection: ClusterConnection, head: dict[str, Any]) -> None:

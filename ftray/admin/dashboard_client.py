@@ -14,6 +14,7 @@ from typing import Any
 
 import httpx
 
+from ftray import system
 from ftray.admin.connection import MAJORITY_REMEDY, ClusterAddress, ClusterConnection, address_of_session
 from ftray.admin.dashboard_servers import Server, find_servers, further_servers, is_on_loopback, session_serving
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
@@ -133,8 +134,8 @@ class Transport:
                     return response
             if refusal is not None and (not failures or not self._retry_for_s):
                 raise refusal
-            deadline = deadline or time.monotonic() + self._retry_for_s
-            if time.monotonic() >= deadline:
+            deadline = deadline or system.monotonic() + self._retry_for_s
+            if system.monotonic() >= deadline:
                 raise _not_found(failures, unavailable)
             time.sleep(RETRY_S)
 

@@ -48,6 +48,8 @@ _node: NodeProcess | None = None
 _session_lock = threading.RLock()
 """Held while a session begins or ends."""
 _starting = False
+_lost_reason = ""
+"""Why the last session was lost, while `init` has cleared it away and has not yet begun the next one."""
 after_init: list[Callable[[], object]] = []
 """Called in order whenever `init` has begun a session."""
 before_init: list[Callable[[Mapping[str, Any], Mapping[str, Any]], bool]] = []
@@ -233,7 +235,8 @@ def init(
     - `checkpoint_dir`: a folder or an fsspec URL for the results of tasks with `checkpoint=True`. A later run with the
       same directory skips those calls. The default is FTRAY_CHECKPOINT_DIR, and an empty string means none.
     - `job_config`: Ray's `JobConfig`.
-    - `ignore_reinit_error`: with True, a second call of `init` is not an error.
+    - `ignore_reinit_error`: with True, a second call of `init` is not an error. A session that has lost its node or its
+      cluster is not running, so `init` then begins a new one.
     - `log_to_driver`: False sends the output of workers only to files.
     - `logging_level`: the level of this process's "ftray" logger.
     - `logging_config`: the level and format of Python's logging, in this program and its workers.
@@ -291,12 +294,14 @@ def init(
         "labels": labels,
         "object_store_memory": object_store_memory,
     }
-    global _starting
+    global _starting, _lost_reason
+    _check_green_threads()
     with _session_lock:
         if _starting:  # re-entered on this thread
             from ftray.exceptions import ReentrantCallError
 
             raise ReentrantCallError("a finaliser or signal handler called ftray while it had interrupted ftray.init()")
+        _clear_lost_session()
         for hook in before_init:
             job = {"namespace": namespace, "runtime_env": runtime_env, "checkpoint_dir": checkpoints}
             ignore_reinit_error = hook(new_node, {**job, "_system_config": _system_config}) or ignore_reinit_error
@@ -330,10 +335,35 @@ def init(
                 session._ftray_core.shows_progress = bool(progress)
         finally:
             _starting = False
+        _lost_reason = ""
         _prepare_for_user()
         for callback in tuple(after_init):
             callback()
         return session
+
+
+def _check_green_threads() -> None:
+    """Raises FtrayError if gevent or eventlet has patched this program so that a new session would hang."""
+    if ("gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules) and not is_initialized():
+        from ftray import system
+        from ftray.exceptions import FtrayError
+        from ftray.portability.green_threads import obstacle
+
+        if reason := obstacle(system.get_ident):
+            raise FtrayError(reason)
+
+
+def has_lost_session() -> bool:
+    """Whether the last session has lost its node or cluster. No local session may then start in its place unasked."""
+    return bool(_lost_reason) or (_session is not None and _session._ftray_core.runtime.closed)
+
+
+def _clear_lost_session() -> None:
+    """Frees what is left of a session that has lost its node or cluster."""
+    global _lost_reason
+    if _session is not None and (runtime := _session._ftray_core.runtime).closed:
+        shutdown()
+        _lost_reason = runtime.close_reason
 
 
 def _apply_configs(
@@ -381,10 +411,13 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, tb: Tracebac
 
 def auto_init() -> Core:
     """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
+    from ftray.exceptions import LocalRayletDiedError
     from ftray.worker.core import core_or_none, get_core
 
     with _session_lock:
         if core_or_none() is None:
+            if _lost_reason:  # The work is meant for the cluster, and a local session would hide that it is back.
+                raise LocalRayletDiedError(_lost_reason)
             init().auto_initialized = True
         return get_core()
 
@@ -584,7 +617,7 @@ def _find(address: str) -> dict[str, Any] | None:
     from ftray.session.folders import default_root
 
     root = os.environ.get("FTRAY_SESSION_ROOT") or default_root()
-    sessions = sessions_at(address, root)
+    sessions = sessions_at(address, root, orphans=False)
     if not sessions:
         if names_heads(address):
             return None
@@ -613,8 +646,9 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
 
     `wait_for_processes` and `_exiting_interpreter` are Ray's, and change nothing.
     """
-    global _session, _node
+    global _session, _node, _lost_reason
     with _session_lock:
+        _lost_reason = ""
         session, _session = _session, None
         if session is None:
             return
@@ -626,7 +660,7 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             core = session._ftray_core
             cluster_ends = _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
-            if failure is None and not cluster_ends and session.session_dir:
+            if failure is None and not (cluster_ends or core.runtime.closed) and session.session_dir:
                 job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)
             leave(core, node_ends=cluster_ends, failure=failure)
         finally:
@@ -641,9 +675,11 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
 
 
 def is_initialized() -> bool:
-    """Whether a session is running in this process. Always true in a task or actor."""
+    """Whether a session is running in this process. Always true in a task or actor, and false in a driver that has lost
+    its node or its cluster."""
     core_module = sys.modules.get("ftray.worker.core")
-    return core_module is not None and core_module.core_or_none() is not None
+    core = None if core_module is None else core_module.core_or_none()
+    return core is not None and not (core.runtime.is_driver and core.runtime.closed)
 
 
 __all__ = ["Session", "init", "is_initialized", "shutdown"]

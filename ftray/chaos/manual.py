@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 
+from ftray import system
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.faults import ACTIONS, REAL, FaultKind, targets_of
 from ftray.chaos.injector import Injection, NoVictimError
@@ -79,14 +80,14 @@ class Chaos:
         return self._inject(self._checked(kind, target), within_s)
 
     def _inject(self, kind: FaultKind, within_s: float) -> Injection:
-        deadline = time.monotonic() + within_s
+        deadline = system.monotonic() + within_s
         while True:
             try:
                 with self._lock:
                     self.made.append(made := inject(self._context, kind))
                 return made
             except NoVictimError as error:
-                if time.monotonic() > deadline:
+                if system.monotonic() > deadline:
                     raise NotHitError(f"{kind.words}: {error}, for {within_s:g} s") from None
             time.sleep(POLL_S)
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from ftray import system
+
 POLL_S = 0.02
 
 
 def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
     """Polls `look` until it finds nothing or the timeout expires, and returns its last result."""
-    deadline = time.monotonic() + timeout_s
-    while (found := look()) and time.monotonic() < deadline:
+    deadline = system.monotonic() + timeout_s
+    while (found := look()) and system.monotonic() < deadline:
         time.sleep(POLL_S)
     return found

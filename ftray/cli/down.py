@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from ftray.admin.actions import announce_stop
 from ftray.admin.autoscaling import read_spec, remove_machines
 from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import Head
@@ -167,6 +168,8 @@ def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
             with ClusterConnection(record.cluster_address(), HEADS_TIMEOUT_S) as connection:
                 if connection.cluster_id().hex() == record.cluster_id:  # Another cluster may have the address now.
                     record.spec = read_spec(connection) or record.spec
+                    if record.owns_heads:
+                        announce_stop(connection)
                     removed = remove_machines(connection, timeout_s)
                     by_heads = True
         except FtrayError as error:

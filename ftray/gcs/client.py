@@ -307,6 +307,11 @@ class GcsClient:
         return self._links.errors
 
     @property
+    def closed_endpoints(self) -> set[str]:
+        """The endpoints among `failures` at which nothing listens."""
+        return self._links.closed_endpoints
+
+    @property
     def several(self) -> bool:
         """Whether a head has reported that there are several."""
         return self._links.several

@@ -87,6 +87,8 @@ class HeadLinks:
         """Why each endpoint that was tried did not answer, or does not lead, since a leader last answered."""
         self.errors: dict[str, Exception] = {}
         """The error that closed the last link to each endpoint, if there was one."""
+        self.closed_endpoints: set[str] = set()
+        """The endpoints at which the last attempt to connect proved that nothing listens."""
         self.several = False
         """There are several heads."""
         self.own_endpoint = ""
@@ -143,6 +145,7 @@ class HeadLinks:
         if self.failures and self.leads:
             self.failures.clear()
             self.errors.clear()
+            self.closed_endpoints.clear()
             self.search.on_leader_found()
 
     def rename(self, client_id: bytes) -> None:
@@ -161,6 +164,8 @@ class HeadLinks:
 
     def on_closed(self, link: Link, reason: str) -> None:
         self._fail(link.peer, reason, link.error)
+        if link.refused:
+            self.closed_endpoints.add(link.peer)
         if link is self.link:
             served = self.leads
             self._unlink(reason)
@@ -400,6 +405,7 @@ class HeadLinks:
         self.search.on_failed(endpoint, self._reactor.now_ms())
         self.failures[endpoint] = reason
         self.errors.pop(endpoint, None)
+        self.closed_endpoints.discard(endpoint)
         if error is not None:
             self.errors[endpoint] = error.with_traceback(None)  # which would keep the frames of a waiting task
 

@@ -226,6 +226,7 @@ class GcsServer(FailsAlone):
             raise ProtocolError(too_old(f"node {message.node_id.hex()}"))
         link.peer = Client(link, message.client_id, b"" if is_too_old else message.node_id)
         link.peer.is_too_old = is_too_old
+        link.peer.is_unknown_node = bool(message.node_id) and self.replica.state.node(message.node_id) is None
         if self.heads is not None:
             link.send(self._role())
             if not self.replica.is_leader:
@@ -299,6 +300,11 @@ class GcsServer(FailsAlone):
     def _on_suspect(self, node_id: bytes) -> None:
         for observer in self._observers:
             observer.on_suspect(node_id)
+
+    def announce_stop(self) -> None:
+        """Tells the nodes that are connected to this head that the cluster stops for good."""
+        for link in list(self._nodes.values()):
+            link.send(NodeFenced("the cluster was stopped", cluster_stops=True))
 
     def _fence(self, link: Link, node: NodeRecord) -> None:
         cause = node.cause.reason if node.cause is not None else ""

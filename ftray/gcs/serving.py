@@ -39,6 +39,7 @@ class Client:
     __slots__ = (
         "client_id",
         "is_too_old",
+        "is_unknown_node",
         "leaves",
         "node_id",
         "rolled_back",
@@ -56,6 +57,8 @@ class Client:
         """The node has declared itself dead. It is stopping and needs no fencing."""
         self.seen = -1
         """The newest revision that a held request has waited for."""
+        self.is_unknown_node = False
+        """The state had no record of this node when it connected, so its revisions may be those of a former cluster."""
         self.rolled_back = False
         """The client has seen revisions that the heads have lost."""
         self.snapshot = snapshot_reads.SnapshotReader()
@@ -157,7 +160,8 @@ class ReadService:
         if not self._can_serve(client, seen):
             self._defer(link, seen, message)
             return
-        self.watchers.add(self._replica.state, client.watcher, tables, keys, message.since_revision)
+        since = -1 if client.is_unknown_node else message.since_revision
+        self.watchers.add(self._replica.state, client.watcher, tables, keys, since)
         if client.watcher.unconfirmed_keys and self._replica.is_leader:
             self._when_confirmed(link, None)
 

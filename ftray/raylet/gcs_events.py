@@ -18,6 +18,7 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
+from ftray.raylet.orphaning import Orphaning
 from ftray.raylet.shutdown import ExitState
 from ftray.wire.endpoints import split_address
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
@@ -53,6 +54,7 @@ class GcsEvents:
         membership: Membership,
         clients: Clients,
         subscriber: GcsSubscriber,
+        orphaning: Orphaning,
         announce: Callable[[], None],
     ) -> None:
         self._reactor = reactor
@@ -64,18 +66,23 @@ class GcsEvents:
         self._membership = membership
         self._clients = clients
         self._subscriber = subscriber
+        self._orphaning = orphaning
         self._announce = announce
 
     def on_message(self, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, NodeFenced):
+        if isinstance(message, NodeFenced) and message.cluster_stops:
+            self._orphaning.on_cluster_stops()
+        elif isinstance(message, NodeFenced):
             self.on_fenced(message.reason)
         else:
             self._subscriber.on_gcs_message(message, payload)
 
     def on_connected(self, connected: bool) -> None:
         self._membership.connected(connected)
-        if connected and self._membership.registered and not self._exit.reason:
-            self._subscriber.on_gcs_connected()
+        if self._membership.registered and not self._exit.reason:
+            self._orphaning.on_connected(connected)
+            if connected:
+                self._subscriber.on_gcs_connected()
 
     def on_refused(self, reason: str) -> None:
         self._exit.failure = reason

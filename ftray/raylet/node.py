@@ -129,6 +129,7 @@ class Node:
         from ftray.raylet.failure import NodeFailure
         from ftray.raylet.gcs_events import GcsEvents
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
+        from ftray.raylet.orphaning import Orphaning
         from ftray.raylet.raylet import Raylet
         from ftray.raylet.shutdown import ExitState, Shutdown
         from ftray.raylet.tokens import NodeTokens
@@ -223,8 +224,29 @@ class Node:
         self._tokens = NodeTokens(reactor, info, gcs, raylet.clients, hosting, exit_state, spec.token_file)
         self._tokens.save()
         raylet.query_server.register_later(self._route_token_queries)
+        orphaning = Orphaning(
+            reactor,
+            info,
+            status,
+            exit_state,
+            gcs,
+            raylet.peers,
+            raylet.client_server,
+            spec.of_driver,
+            lambda: events.announce_again(),
+        )
         events: GcsEvents = GcsEvents(
-            reactor, info, status, exit_state, gcs, hosting, membership, raylet.clients, raylet, self._announce
+            reactor,
+            info,
+            status,
+            exit_state,
+            gcs,
+            hosting,
+            membership,
+            raylet.clients,
+            raylet,
+            orphaning,
+            self._announce,
         )
         self._joiner = Joiner(
             reactor, services, spec, info, exit_state, gcs, hosting, membership, raylet.peers, bind, self._accept
@@ -272,8 +294,13 @@ class Node:
         return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
 
     def _route_head_queries(self, autoscaler: AutoscalerHost, hosting: GcsHost, announce: Callable[[], None]) -> None:
-        from ftray.wire.node_queries import GetAutoscalerStatus, Replicate
+        from ftray.wire.node_queries import AnnounceStop, GetAutoscalerStatus, Replicate
 
+        def announce_stop(query: Query[AnnounceStop]) -> None:
+            hosting.server.announce_stop()
+            query.reply({})
+
+        self.raylet.query_server.register(AnnounceStop, announce_stop)
         self.raylet.query_server.register(GetAutoscalerStatus, autoscaler.on_query)
         self.raylet.query_server.register(Replicate, partial(self._replicate, hosting, announce))
 
@@ -385,6 +412,8 @@ class Node:
             known["head_endpoint"] = self.gcs.own_endpoint
         if self.spec.of_driver:
             known["private"] = True
+        if self.raylet.status.orphaned:
+            known["orphaned"] = True
         if LAUNCH_LABEL in self.info.labels:
             known["launched"] = True
         if self.hosting is not None and self.hosting.directory:

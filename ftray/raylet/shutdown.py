@@ -139,7 +139,8 @@ class Shutdown:
         with self._services.locked():
             self._processes.forker.send(Terminating())
             needed_as_head = self._hosting is not None and self._hosting.is_needed()
-            drains = limit_ms and self._membership.registered and not needed_as_head and self._draining.is_needed()
+            is_member = self._membership.registered and not self._status.orphaned
+            drains = limit_ms and is_member and not needed_as_head and self._draining.is_needed()
             if drains:
                 log.info("leaving: %s", reason)
                 self._draining.begin(
@@ -162,6 +163,8 @@ class Shutdown:
         services = self._services
         with services.locked():
             self._client_server.notify_drivers(self._exit.reason)
+            if self._hosting is not None and is_sole_head(self._hosting) and self._hosting.directory is None:
+                self._hosting.server.announce_stop()  # No head can ever serve this cluster again.
         if not self._spec.lifeline and not self._exit.code:
             with services.locked():
                 self._client_server.end_workers("the node stops")
@@ -170,7 +173,8 @@ class Shutdown:
         if self._hosting is not None and not self._exit.code:
             await self._hosting.resign(services)
         of_driver = self._spec.of_driver
-        if not is_sole_head(self._hosting) and self._membership.registered and (of_driver or not self._exit.code):
+        cluster_stays = not is_sole_head(self._hosting) and not self._status.orphaned
+        if cluster_stays and self._membership.registered and (of_driver or not self._exit.code):
             # The cluster would otherwise detect the exit later.
             cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
             results: list[Result] = []

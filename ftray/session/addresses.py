@@ -32,10 +32,11 @@ def address_of(session: Mapping[str, Any]) -> str:
     return ",".join(heads) or str(session["session_dir"])
 
 
-def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict[str, Any]]:
+def sessions_at(address: str, root: str, state: State = State.HERE, orphans: bool = True) -> list[dict[str, Any]]:
     """The live sessions of one cluster, newest first, if any. Raises ValueError for an invalid address.
 
-    Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder.
+    Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder. Without
+    `orphans`, that search passes over the nodes whose cluster is gone.
     """
     address = address.strip().removeprefix("ftray://")
     if is_url(address):
@@ -48,6 +49,7 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
         return [session] if session is not None else []
     wanted = set() if address == AUTO else {_head(part.strip()) for part in address.split(",")}
     sessions = [each for each in find_sessions(root, state) if not each.get("private")]  # It ends with its program.
+    sessions = [each for each in sessions if orphans or not each.get("orphaned")]
     if address != AUTO:
         sessions = _with_head(sessions, wanted)
     started = [each for each in sessions if started_by_cli(each)]
@@ -80,7 +82,8 @@ def _own_endpoints(head: Mapping[str, Any]) -> list[str]:
 
 def describe_local_clusters(root: str) -> str:
     """Ends an error about an address that no local node has: it may be a mistyped one of these. Or empty."""
-    known = {each.get("cluster_id"): address_of(each) for each in reversed(find_sessions(root)) if started_by_cli(each)}
+    members = [each for each in find_sessions(root) if started_by_cli(each) and not each.get("orphaned")]
+    known = {each.get("cluster_id"): address_of(each) for each in reversed(members)}
     if not known:
         return ""
     return f". If you meant a cluster on this machine, correct the address or its port: {' or '.join(known.values())}"

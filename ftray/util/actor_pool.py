@@ -15,13 +15,13 @@ thread (`fn` would run in two threads).
 from __future__ import annotations
 
 import operator
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic
 
+from ftray import system
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
@@ -211,11 +211,11 @@ class ActorPool(Generic[V]):
         return done[0] if done else None
 
     def _wait_for(self, finished_slot: Callable[[], _Slot | None], timeout: float | None) -> _Slot | None:
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else system.monotonic() + timeout
         while (slot := finished_slot()) is None:
             if not self._slot_of and not self._idle:  # no actor is busy or idle
                 raise ValueError("the pool has no actors: push() one")
-            left = None if deadline is None else deadline - time.monotonic()
+            left = None if deadline is None else deadline - system.monotonic()
             if left is not None and left <= 0 and not self._arrivals.arrived:
                 return None
             self._arrivals.wait(left)

@@ -10,11 +10,11 @@ batches of `chunk_size` (the first result would wait for others; here it only li
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from ftray import system
 from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs, check_timeout
@@ -165,7 +165,7 @@ class Completions(Iterator[R]):
         self._yield_obj_refs = yield_obj_refs
         self._return_exceptions = return_exceptions
         self._timeout_s = timeout_s
-        self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline = None if timeout_s is None else system.monotonic() + timeout_s
         self._held: dict[bytes, ObjectRef[Any]] = {}
         """References whose results have not been yielded."""
         self._batch: deque[bytes] = deque()
@@ -204,7 +204,7 @@ class Completions(Iterator[R]):
     def _next_batch(self) -> None:
         arrivals = self._arrivals
         if not arrivals.arrived:
-            left = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+            left = None if self._deadline is None else max(0.0, self._deadline - system.monotonic())
             if not arrivals.wait(left, explains=True):
                 pending = self._core.objects.describe_pending(list(self._held), self._timeout_s)
                 raise GetTimeoutError(pending)

@@ -13,7 +13,6 @@ Rejected: requiring `ftray.init()` (the user would only start the same session);
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor as BaseExecutor
@@ -21,6 +20,7 @@ from concurrent.futures import Future
 from itertools import chain, islice
 from typing import Any, ParamSpec, TypeVar
 
+from ftray import system
 from ftray.api.cancel import cancel
 from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
@@ -129,7 +129,7 @@ class FtrayExecutor(BaseExecutor):
                 raise TypeError(f"buffersize must be a whole number or None, not {buffersize!r}")
             if buffersize < 1:
                 raise ValueError("buffersize must be None or > 0")
-        deadline = None if timeout is None else timeout + time.monotonic()
+        deadline = None if timeout is None else timeout + system.monotonic()
         engine = self._ftray_engine
         with engine.lock:
             engine.check_open()
@@ -216,7 +216,7 @@ def _iterate(
 
 def _result_of(future: Future[Any], deadline: float | None) -> Any:
     try:
-        return future.result(None if deadline is None else deadline - time.monotonic())
+        return future.result(None if deadline is None else deadline - system.monotonic())
     except BaseException:
         future.cancel()
         raise

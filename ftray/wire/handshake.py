@@ -45,6 +45,7 @@ NONCE_BYTES = 32
 HINT_BYTES = 8
 CLUSTER_SALT_BYTES = 10
 PYTHON_MINOR = sys.version_info.minor
+OTHER_CLUSTER = "the address belongs to a different cluster"
 
 ACCEPTED = 0
 WRONG_TOKEN = 1
@@ -204,7 +205,7 @@ class ClientHandshake:
                     "install the same ftray version on both"
                 )
             if status == WRONG_CLUSTER:
-                raise AuthenticationError("the address belongs to a different cluster")
+                raise AuthenticationError(OTHER_CLUSTER)
             if status == NOT_FOR_VIEWERS:
                 raise AuthenticationError(VIEWER_REFUSAL)
             if status == TLS_REQUIRED:

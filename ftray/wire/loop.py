@@ -159,6 +159,19 @@ class Poller:
             self._callbacks.popleft()()
 
 
+class _SystemClock(trio.abc.Clock):
+    """Trio's own clock stops while a task uses freezegun. The simulator has replaced that one already."""
+
+    def start_clock(self) -> None:
+        """This clock always runs."""
+
+    def current_time(self) -> float:
+        return system.monotonic()
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return deadline - system.monotonic()
+
+
 class TrioLoop(BackgroundLoop):
     """A background loop that is a trio run."""
 
@@ -168,7 +181,7 @@ class TrioLoop(BackgroundLoop):
         self._scope = trio.CancelScope()
 
     def _serve(self) -> None:
-        trio.run(self._main)
+        trio.run(self._main, clock=_SystemClock() if system.owns_interpreter else None)
 
     async def _main(self) -> None:
         with self._scope:

@@ -411,6 +411,8 @@ class NodeFenced(Message, tag=73):
     """The receiving node was declared dead and must exit."""
 
     reason: str
+    cluster_stops: bool = False
+    """The node was not declared dead: its whole cluster stops for good."""
 
 
 # --- command-line tools <-> raylet ----------------------------------------------------------------------------------

@@ -445,6 +445,12 @@ class StopNode(NodeQuery["answers.Stopping"]):
     changes_node = True
 
 
+class AnnounceStop(NodeQuery[dict[str, Any]]):
+    """All heads are about to stop for good. The leader tells the nodes, which end their drivers' sessions."""
+
+    what = "announce_stop"
+
+
 class Replicate(NodeQuery["answers.Replicated"]):
     """A new head is about to join, so a sole head becomes the first member of a Raft group."""
 

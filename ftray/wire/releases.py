@@ -26,6 +26,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
 | `LeaseGranted.backfill_ms` | no `LeaseDemand.takes_fences` | its owners are offered no reserved CPUs |
 | footprints of checkpointed calls | no `Runner.site` | files and actors of tasks that it submits or runs are unseen |
+| `NodeFenced.cluster_stops` | | its node ends all work when the cluster stops, as if it were fenced |
+| the query `announce_stop` | its refusal | drivers are not told when its heads stop the cluster |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | bundles of a pool | 0 as the third field of the reply to `setup` | its workers get each batch in a call of its own |
 | `ProgressWarning` | its refusal | the worker logs the warning |

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, NamedTuple
 
+from ftray import system
 from ftray.exceptions import TlsError
 from ftray.portability.platforms import O_NONBLOCK
 from ftray.user_input.files import UserFileError, text_of
@@ -67,12 +68,12 @@ class TlsFolder:
         if self._loaded is not None and self._loaded[0] == version:
             return self._loaded[1]
         failed, failed_s, why = self._failed
-        if failed != version or time.monotonic() - failed_s > RELOAD_RETRY_S:  # It may have become valid.
+        if failed != version or system.monotonic() - failed_s > RELOAD_RETRY_S:  # It may have become valid.
             try:
                 self._loaded = version, load(self.path)
             except TlsError as error:
                 why = str(error)
-                self._failed = version, time.monotonic(), why
+                self._failed = version, system.monotonic(), why
                 if self._loaded is not None and failed != version:
                     log.warning("the previous TLS certificates stay in use: %s", why)
         if self._loaded is None:
@@ -277,8 +278,8 @@ def _diagnose(folder: str, error: ssl.SSLError) -> str:
         dated.insert(0, (certificate, _meet(client, server)))
     for path, fields in dated:
         start_s, end_s = (ssl.cert_time_to_seconds(fields[name]) for name in ("notBefore", "notAfter"))
-        if end_s <= time.time():
+        if end_s <= system.wall_time():
             return f"the TLS certificate {path} expired on {date_of(end_s)}: {_remedy(path)}"
-        if start_s > time.time():
+        if start_s > system.wall_time():
             return f"the TLS certificate {path} is not yet valid, until {date_of(start_s)}: check this machine's clock"
     return f"the chain in {certificate} is not valid now ({reason_of(error)}): {RENEW}"

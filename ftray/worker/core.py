@@ -320,7 +320,7 @@ class Core:
     def fail_all(self, error: Exception) -> None:
         """Fails every pending object with `error`, on node death or shutdown. Under the lock."""
         self.runtime.closed = True
-        self.runtime.close_reason = str(error)
+        self.runtime.close_reason = str(error).removesuffix(f"\n{LocalRayletDiedError.says}")  # Each error adds it.
         self.raylet.fail_all(error)
         self.objects.copies.close()
         # Newest first: else a failed argument would give another error to what depends on it, as to an actor's calls.

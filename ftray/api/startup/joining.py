@@ -281,7 +281,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     core_module.set_core(None)
     detach_all()  # the node may reuse their memory as soon as this process has left
     if core.checkpoints is not None:
-        core.checkpoints.close(is_finished=failure is None and sys.exception() is None)
+        core.checkpoints.close(is_finished=failure is None and sys.exception() is None and not core.runtime.closed)
     outcome = job_failed(core.runtime, failure) if failure is not None else None
     if not (node_ends or core.runtime.closed) and (
         core.runtime.table.borrowers() or core.actors.creation.may_restart_detached()

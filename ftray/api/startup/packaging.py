@@ -22,7 +22,6 @@ import logging
 import os
 import stat
 import sys
-import time
 import zipfile
 from collections.abc import Mapping
 from types import ModuleType
@@ -30,6 +29,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
@@ -378,7 +378,7 @@ def _is_dir(entry: os.DirEntry[str]) -> bool:
 def _pack_folder(store: PackageStore, field: str, full: str, prefix: str, excludes: tuple[str, ...]) -> str:
     gitignore = os.environ.get(NO_GITIGNORE, "") in ("", "0")
     key = (store.session, prefix, full, excludes, gitignore)
-    began_ns = time.time_ns()
+    began_ns = system.wall_time() * 1e9
     walk = _Walk(field, full, store.bytes_max, excludes, gitignore)
     if walk.unreadable:
         raise _unreadable(field, full, walk.unreadable)

@@ -53,5 +53,7 @@ class NodeStatus(msgspec.Struct):
     """The drain is only to save a node, so no actor loses state for it."""
     ending_workers: bool = False
     """The workers were asked to exit, and get no successors."""
+    orphaned: str = ""
+    """Why the node's cluster is gone, if it is (`orphaning.py`)."""
     stopping: bool = False
     """The components ignore further events."""

@@ -92,6 +92,8 @@ class ClientServer:
         link.peer = self._clients.by_id[client.worker_id] = client
         if hello.driver and not hello.collects_garbage:
             self._reply(client, "", too_old("this program"), False)
+        elif hello.driver and self._status.orphaned:
+            self._reply(client, "", f"{self._status.orphaned}; stop that node with `ftray stop`", True)
         elif hello.driver:
             self._jobs.add(client, hello, partial(self._reply, client))
         elif self._pool.registered(client.worker_id, self._reactor.now_ms()):
@@ -144,6 +146,16 @@ class ClientServer:
 
     def has_drivers(self) -> bool:
         return any(client.driver for client in self._clients.by_id.values())
+
+    def drivers(self) -> list[Client]:
+        return [client for client in self._clients.by_id.values() if client.driver]
+
+    def dismiss(self, driver: Client, reason: str) -> None:
+        """Ends a driver's session. Its pending and later calls fail with the reason."""
+        driver.exit_reason = reason
+        driver.link.send(ExitWorker(reason))
+        driver.link.flush()
+        self._reactor.drop(driver.link, reason)
 
     def notify_drivers(self, reason: str) -> None:
         """Sends drivers the reason why the node stops, before their links close."""

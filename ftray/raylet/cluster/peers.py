@@ -73,6 +73,8 @@ class Peer(msgspec.Struct, eq=False):
     told_needed: bool = False
     """What this node's last report told it. If the links closed before that is withdrawn, it would redial."""
     failed_dials: int = 0
+    refused: bool = False
+    """The last attempt to connect proved that nothing listens at its address."""
     routine_exit: bool = False
     """Set at its death: it was drained, or had no CPUs."""
     is_spot: bool = False
@@ -418,6 +420,7 @@ class PeerNodes:
             self._reactor.drop(link, "the node is dead")
             return
         peer.failed_dials += 1
+        peer.refused = refused
         self._stop_awaiting(peer)
         self._reactor.call_later(pause_ms(peer.failed_dials), lambda: self._reactor.dial_again(link, peer.address))
 
@@ -433,6 +436,7 @@ class PeerNodes:
             link.close("the node is dead")
             return
         peer.link, peer.opening, peer.failed_dials, peer.received_ms = link, False, 0, self._reactor.now_ms()
+        peer.refused = False
         for message in (*self._greeting(peer.node_id), *peer.recent.resend(peer.received_ms)):
             link.send(message)
         self.on_connected.emit(peer)

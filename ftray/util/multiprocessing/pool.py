@@ -22,7 +22,7 @@ from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
-from ftray.api.lifecycle import init, is_initialized
+from ftray.api.lifecycle import has_lost_session, init, is_initialized
 from ftray.exceptions import FtrayError, TaskCancelledError
 from ftray.preload.scanning import Scan
 from ftray.runtime_env import PRELOAD_VARIABLE
@@ -312,7 +312,7 @@ def _begin_session(address: str | None, processes: int | None) -> None:
         return
     if address:
         init(address, ignore_reinit_error=True)
-    elif processes is None or os.environ.get("FTRAY_ADDRESS"):
+    elif processes is None or os.environ.get("FTRAY_ADDRESS") or has_lost_session():
         get_core()
     else:  # another thread may have been faster
         init(num_cpus=processes, ignore_reinit_error=True).auto_initialized = True

@@ -6,10 +6,10 @@ all waiters (`notify`); the wakeup descriptor unblocks the one that is reading t
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
+from ftray import system
 from ftray.util.arrivals import Arrivals
 from ftray.wire.wakeup import Wakeup
 from ftray.worker.core import Core
@@ -36,7 +36,7 @@ class PoolArrivals(Arrivals):
 
     def wait_until(self, there: Callable[[], bool], timeout_s: float | None = None) -> bool:
         """Handles replies until `there()` is true, possibly because of another thread. Returns False on timeout."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
         me = object()
         self._looking.add(me)
         try:
@@ -44,7 +44,7 @@ class PoolArrivals(Arrivals):
                 self._process()
                 if there():
                     return True
-                left = None if deadline is None else deadline - time.monotonic()
+                left = None if deadline is None else deadline - system.monotonic()
                 if left is not None and left <= 0:
                     return False
                 self.wait(left, there)

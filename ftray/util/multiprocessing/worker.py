@@ -30,6 +30,7 @@ from collections.abc import Callable
 from pickle import dumps
 from typing import Any
 
+from ftray import system
 from ftray.backoff import Backoff
 from ftray.exceptions import ActorExit
 from ftray.serialization.by_value import share_globals
@@ -171,7 +172,7 @@ class PoolWorker:
         if kind & AHEAD and self._has_returned_batches:
             return HANDED_BACK
         self._has_returned_batches = False
-        started = time.perf_counter()
+        started = system.perf_counter()
         if (context := current_task.get()) is not None:
             context.pool_position = bundle.end
         if not kind & LAST:
@@ -179,11 +180,12 @@ class PoolWorker:
         try:
             for count, items in enumerate(batches, 1):
                 ok, value = self._run_batch(kind & ~(LAST | AHEAD), function, keep, items)
-                is_late = time.perf_counter() - started > LONG_S  # The monitor cannot run while a batch holds the GIL.
+                # The monitor cannot run while a batch holds the GIL.
+                is_late = system.perf_counter() - started > LONG_S
                 if count < len(batches) and (is_late or not bundle.add(ok, value)):
                     self._has_returned_batches = True
                     break
-            return ok, value, max(1.0, (time.perf_counter() - started) * 1e6 / count)
+            return ok, value, max(1.0, (system.perf_counter() - started) * 1e6 / count)
         finally:
             self._monitor.end()
             if context is not None:

@@ -34,6 +34,7 @@ from typing import Any
 from ftray import system
 from ftray.portability.platforms import IS_LINUX
 from ftray.wire import user_signals
+from ftray.wire.background import poll_once
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
 from ftray.wire.user_signals import Handler, deferred, run_deferred, run_handler
@@ -72,8 +73,10 @@ def _inside_runtime(frame: FrameType | None) -> bool:
     if _holds_lock():
         return True
     while frame is not None:
-        if frame.f_code in WAIT_SITES or frame.f_code is Reactor.poll.__code__:  # the latter: an idle worker
+        if frame.f_code in WAIT_SITES:
             return False
+        if frame.f_code is Reactor.poll.__code__:  # This is an idle worker, or under gevent the background loop.
+            return frame.f_back is not None and frame.f_back.f_code is poll_once.__code__
         name = frame.f_globals.get("__name__", "")
         # A signal may interrupt the handling of another one. What counts then is where the first one arrived.
         if name.startswith(RUNTIME_MODULES) and (name not in _OWN_MODULES or frame.f_code is WRAPPER_CODE):
