@@ -171,9 +171,9 @@ class Cluster:
             heads = 1 if self._ray_style else HEADS
         _check_heads(heads, initialize_head, connect, head_node_args)
         if isinstance(autoscaling_config, str | os.PathLike):
-            from ftray.autoscaler.cluster_file import read_cluster_file
+            from ftray.autoscaler.cluster_file import read_autoscaling_spec
 
-            autoscaling_config = read_cluster_file(autoscaling_config).spec
+            autoscaling_config = read_autoscaling_spec(autoscaling_config)
         self._autoscaling = autoscaling_config
         self._cluster_id = ""
         self.token = secrets.token_hex(32)

@@ -20,6 +20,7 @@ pytest.register_assert_rewrite("support.simulated", "support.storage_contract")
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
+os.environ["XDG_STATE_HOME"] = os.devnull  # No test's `ftray down` may find a real cluster of SSH hosts.
 
 DEFAULT_GC_THRESHOLDS = gc.get_threshold()
 GC_THRESHOLD = 50_000

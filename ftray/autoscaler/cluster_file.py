@@ -1,4 +1,4 @@
-"""Reads and checks a cluster file; docs/reference/autoscaling.md lists its keys.
+"""Reads and checks a cluster file; docs/reference/autoscaling.md and ssh.md list its keys.
 
 Role: shell only in `read_cluster_file`. Every error gives the line and the key. A provider's settings are checked
 against its `Options` and `NodeOptions`, so a provider needs no parser of its own.
@@ -19,6 +19,7 @@ from msgspec import inspect
 
 from ftray.autoscaler import providers
 from ftray.autoscaler.spec import ClusterSpec, FilePath, MovedActors, NodeType
+from ftray.autoscaler.ssh_hosts import Host, HostSettings, SshCluster, SshTable
 from ftray.exceptions import FtrayError
 from ftray.memory.logic.victims import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
@@ -48,6 +49,10 @@ _BUILT_IN = {"cpu": CPU, "cpus": CPU, "num_cpus": CPU, "gpu": GPU, "gpus": GPU, 
 _RAY_KEYS = {
     "cluster_name": "name", "min_workers": "min_nodes", "max_workers": "max_nodes", "node_config": "provider",
     "available_node_types": "node_types", "idle_timeout_minutes": "idle_timeout_s",
+}  # fmt: skip
+_SSH_HEAD_OPTIONS = {
+    "num_cpus": "num-cpus", "object_store_memory": "object-store-memory", "dashboard": "include-dashboard",
+    "dashboard_host": "dashboard-host", "dashboard_port": "dashboard-port",
 }  # fmt: skip
 _TYPE_WORDS = {"object": "a table", "array": "a list", "str": "a string", "int": "an integer", "float": "a number"}
 
@@ -81,6 +86,8 @@ class Head(msgspec.Struct, kw_only=True, frozen=True):
 class ClusterFile(msgspec.Struct, frozen=True):
     spec: ClusterSpec
     head: Head
+    ssh: SshCluster | None = None
+    """The listed hosts. With them there is no autoscaler, and `spec` has only the name."""
 
 
 class _Top(msgspec.Struct, kw_only=True):
@@ -91,6 +98,7 @@ class _Top(msgspec.Struct, kw_only=True):
     move_idle_actors: MovedActors = "lossless"
     provider: dict[str, Any] = {}
     head: dict[str, Any] = {}
+    ssh: dict[str, Any] | None = None
     node_types: dict[str, dict[str, Any]] = {}
 
 
@@ -121,6 +129,14 @@ def read_cluster_file(path: str | os.PathLike[str]) -> ClusterFile:
         raise ClusterFileError(f"{path}, {error}{hint}") from None
 
 
+def read_autoscaling_spec(path: str | os.PathLike[str]) -> ClusterSpec:
+    """Reads a cluster file for a head that is to run the autoscaler. Raises ClusterFileError."""
+    file = read_cluster_file(path)
+    if file.ssh is not None:
+        raise ClusterFileError(f"{os.fspath(path)} lists hosts, and no node types to scale: give it to `ftray up`")
+    return file.spec
+
+
 def parse_cluster_file(data: bytes, folder: str) -> ClusterFile:
     """Relative paths start at `folder`. Raises UserFileError."""
     return _Reader(TomlDocument(data), folder).read()
@@ -136,10 +152,14 @@ class _Reader:
         top = self._table((), self._document.value, _Top)
         if not _CLUSTER_NAME.fullmatch(top.name):
             raise self._error(("name",), "use up to 40 lowercase letters, digits and inner hyphens")
+        if top.ssh is not None:
+            return self._with_hosts(top, top.ssh)
         options = dict(top.provider)
         provider = options.pop("type", "local")
         if provider not in providers.NAMES:
             known = suggest_names(str(provider), providers.NAMES)
+            if provider == "ssh":
+                known = '. List the machines in a table [ssh] instead, as hosts = ["a", "b"]'
             raise self._error(("provider", "type"), f"there is no provider {provider!r}{known}")
         module = providers.module_of(provider)
         options = self._options(("provider",), options, module.Options, also=("type",))
@@ -181,6 +201,21 @@ class _Reader:
             raise self._error(path, "max_nodes is missing: set it here, or at the top of the file for all types")
         if given.min_nodes > maximum:
             raise self._error((*path, "min_nodes"), f"{given.min_nodes} is above max_nodes, {maximum}")
+        resources = self._offer(path, given)
+        if not resources:
+            raise self._error((*path, "resources"), "a node needs a resource to offer, such as { CPU = 4 }")
+        return NodeType(
+            name=name,
+            resources=resources,
+            labels=given.labels,
+            min_nodes=given.min_nodes,
+            max_nodes=maximum,
+            object_store_bytes=self._store_size(path, table),
+            options=self._options((*path, "provider"), given.provider, options),
+        )
+
+    def _offer(self, path: Path, given: _Type | HostSettings) -> dict[str, float]:
+        """Checks a node's labels and resources, and returns the resources."""
         for key, entries in (("resources", given.resources), ("labels", given.labels)):
             if len(entries) > ENTRIES_MAX:
                 raise self._error((*path, key), f"the limit is {ENTRIES_MAX} entries")
@@ -193,17 +228,7 @@ class _Reader:
         resources: dict[str, float] = {}
         for key, amount in given.resources.items():
             resources |= self._resource((*path, "resources", key), key, amount)
-        if not resources:
-            raise self._error((*path, "resources"), "a node needs a resource to offer, such as { CPU = 4 }")
-        return NodeType(
-            name=name,
-            resources=resources,
-            labels=given.labels,
-            min_nodes=given.min_nodes,
-            max_nodes=maximum,
-            object_store_bytes=self._store_size(path, table),
-            options=self._options((*path, "provider"), given.provider, options),
-        )
+        return resources
 
     def _resource(self, path: Path, name: str, amount: Any) -> dict[str, float]:
         if _BUILT_IN.get(name.lower(), name) != name:
@@ -241,6 +266,46 @@ class _Reader:
                 if key not in ("address", "tls_dir"):
                     raise self._error((*path, key), "with address, no head is started: remove one of the two keys")
         return head
+
+    def _with_hosts(self, top: _Top, table: dict[str, Any]) -> ClusterFile:
+        for key in self._document.value:
+            if key not in ("name", "ssh", "head"):
+                raise self._error((key,), "this key is for the autoscaler, and a file with [ssh] has fixed hosts")
+        head = self._head(top.head)
+        for key in top.head:
+            if key not in ("count", "tls_dir", *_SSH_HEAD_OPTIONS):
+                raise self._error(("head", key), "with [ssh], a head uses its host's address, node_port and directory")
+        given = self._table(("ssh",), table, SshTable)
+        shared = self._host_settings(("ssh",), table, given)
+        hosts: dict[str, Host] = {}
+        for index, entry in enumerate(given.hosts):
+            path = ("ssh", "hosts", index)
+            host = self._host(path, {"host": entry} if isinstance(entry, str) else entry, shared)
+            if hosts.setdefault(host.key, host) is not host:
+                raise self._error(path, f"{host.host} is listed twice")
+        count = head.count if "count" in top.head or len(hosts) < 3 else 3
+        if count > len(hosts):
+            raise self._error(("head", "count"), f"{count} heads need {count} hosts, and the file lists {len(hosts)}")
+        options = {option: str(getattr(head, key)) for key, option in _SSH_HEAD_OPTIONS.items() if key in top.head}
+        ssh = SshCluster(hosts=tuple(hosts.values()), packages=given.packages, head_count=count, head_options=options)
+        return ClusterFile(ClusterSpec(name=top.name, node_types=()), head, ssh)
+
+    def _host(self, path: Path, table: dict[str, Any], shared: dict[str, Any]) -> Host:
+        host = self._table(path, table, Host)
+        with self._blaming((*path, "address")):
+            if host.address and split_advertised(host.address)[1]:
+                raise ValueError("give only a name or an IP address; the port is node_port")
+        own = self._host_settings(path, table, host)
+        merged = {key: shared.get(key, {}) | own.get(key, {}) for key in ("resources", "labels", "env")}
+        return msgspec.structs.replace(host, **(shared | own | merged))
+
+    def _host_settings(self, path: Path, table: dict[str, Any], given: HostSettings) -> dict[str, Any]:
+        """The settings that the table has, converted."""
+        values = msgspec.structs.asdict(given)
+        # An amount of 0 stays, since a host offers all that it has by default.
+        values["resources"] = dict.fromkeys(given.resources, 0.0) | self._offer(path, given)
+        values["object_store_memory"] = self._store_size(path, table)
+        return {key: values[key] for key in HostSettings.__struct_fields__ if key in table}
 
     def _store_size(self, path: Path, table: dict[str, Any]) -> int | None:
         if "object_store_memory" not in table:
@@ -362,6 +427,10 @@ def _is_valid(value: Any, kind: Any) -> bool:
 def _unknown(key: str, known: list[str], top: bool) -> str:
     if not top and key in ("name", "idle_timeout_s", "join_timeout_s", "max_nodes"):
         return "this key belongs at the top of the file, before the first [table]"
+    if top and key == "hosts":
+        return "this key belongs in the table [ssh]"
+    if "node_port" in known and key in ("user", "port"):
+        return "write a host as USER@NAME or ssh://USER@NAME:PORT; the port of its node is node_port"
     if not known:
         return "unknown key: this table has no settings"
     return f"unknown key{suggest_names(_RAY_KEYS.get(key, key[:80]), known)}"

@@ -32,7 +32,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "run": ("ftray.cli.run", "Run a Python program in which `import ray` gives ftray."),
     "start": ("ftray.cli.start", "Start a node on this machine: the head of a new cluster, or one that joins."),
     "stop": ("ftray.cli.stop", "Stop the nodes that were started on this machine."),
-    "up": ("ftray.cli.up", "Start a cluster that grows and shrinks with its work, from a cluster file."),
+    "up": ("ftray.cli.up", "Start a cluster from a file: on your machines by SSH, or with an autoscaler."),
     "down": ("ftray.cli.down", "Remove the machines and heads of a cluster that `ftray up` started."),
     "drain": ("ftray.cli.drain", "Move a node's work and objects to other nodes, then stop it."),
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),

@@ -1,7 +1,8 @@
 """`ftray down`: removes the machines that the autoscaler launched, and the heads that `ftray up` started.
 
 Role: shell. The heads remove the machines if they can. Otherwise this command calls the provider itself, after it has
-stopped its own heads. The record stays until all is gone, so a failed run can be repeated.
+stopped its own heads. The record stays until all is gone, so a failed run can be repeated. `up_ssh.py` has the
+part for listed hosts.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ProviderError
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.teardown import TIMEOUT_S, terminate_all
-from ftray.cli import up_record
+from ftray.cli import up_record, up_ssh
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.find import address_variable, cluster_id_at, connect, heads_in, names_cluster, origin_of
 from ftray.cli.options import Amount, address_option_with, prints_answer, session_root_option
@@ -30,12 +31,16 @@ from ftray.cli.up_record import Record
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.session.addresses import AUTO
 from ftray.session.folders import default_root
+from ftray.ssh.record import recorded_names
 from ftray.wire.text import visible
 
 HEADS_TIMEOUT_S = 5.0
 
 
 def _show(answer: dict[str, Any]) -> None:
+    if answer.get("provider") == up_ssh.PROVIDER:
+        up_ssh.show_down(answer)
+        return
     warn(*answer["warnings"])
     if not answer["found"]:
         named = f"named {visible(answer['name'])}" if answer["name"] else "with an autoscaler"
@@ -72,6 +77,9 @@ def command(
     Running work is lost. Heads and nodes that were started in another way keep running, without an autoscaler. It also
     works when the heads are dead. CLUSTER_FILE is needed only if this machine has several clusters.
 
+    A cluster on SSH hosts always needs its file or its name. Its nodes are stopped, and their software and the heads'
+    state are deleted.
+
     \b
     Examples:
       ftray down
@@ -90,6 +98,7 @@ def command(
     root = session_root or default_root()
     name = cluster_name
     head = Head()
+    file = None
     if cluster_file is not None and name is None:
         file = read_file(cluster_file)
         name = file.spec.name
@@ -97,6 +106,14 @@ def command(
     head = with_certificates(head)
     # A file or a name on the command line counts for more than the environment.
     at = None if address_variable() and (name is not None or not names_cluster(address)) else address
+    if file is not None and file.ssh is not None:
+        if at is not None:
+            raise Failure("a file with [ssh] lists the cluster's hosts", "leave --address out", USAGE)
+        return up_ssh.down(file.spec.name, file.ssh)
+    if cluster_name is not None and at is None and cluster_name in recorded_names():
+        if cluster_name in up_record.names(root):
+            raise Failure(f"this machine has two clusters named {cluster_name}", "give the cluster's file", USAGE)
+        return up_ssh.down(cluster_name, None)
     nothing: dict[str, Any] = {"name": name, "found": False, "machines_removed": 0, "stopped": [], "warnings": []}
     with up_record.locked(root):
         try:
@@ -108,7 +125,9 @@ def command(
             # The variable outlives the cluster, and the command must succeed when it is repeated.
             return {**nothing, "warnings": [f"the cluster at {visible(at)}{origin_of(at)} cannot be reached: {error}"]}
         if record is None:
-            return nothing
+            # A script that cleans up after its autoscaler must not delete a team's cluster.
+            hints = [f"a cluster on SSH hosts must be named: run `ftray down -n {each}`" for each in recorded_names()]
+            return {**nothing, "warnings": hints if name is None else []}
         heads = " and stop the heads" if record.owns_heads else ""
         confirm(f"Remove the machines{heads} of the cluster {record.spec.name} at {record.address}{origin_of(at)}.")
         return _down(root, record, timeout)

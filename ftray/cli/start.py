@@ -238,10 +238,10 @@ def _autoscaling_spec(options: dict[str, Any]) -> dict[str, Any]:
         raise click.UsageError("only a head runs the autoscaler: add --head, or leave --autoscaling-config out")
     import msgspec
 
-    from ftray.autoscaler.cluster_file import ClusterFileError, read_cluster_file
+    from ftray.autoscaler.cluster_file import ClusterFileError, read_autoscaling_spec
 
     try:
-        return {"autoscaling": msgspec.to_builtins(read_cluster_file(options["autoscaling_config"]).spec)}
+        return {"autoscaling": msgspec.to_builtins(read_autoscaling_spec(options["autoscaling_config"]))}
     except ClusterFileError as error:
         raise click.BadParameter(str(error), param_hint="--autoscaling-config") from None
 

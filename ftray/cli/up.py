@@ -1,7 +1,7 @@
-"""`ftray up`: starts a cluster with an autoscaler from a cluster file, or applies the file to the running cluster.
+"""`ftray up`: starts a cluster from a cluster file, or applies the file to the running cluster.
 
 Role: shell. Each step can be repeated, so another run completes an interrupted one. The configuration is stored last:
-no machine is launched for a cluster that `ftray down` would not find.
+no machine is launched for a cluster that `ftray down` would not find. `up_ssh.py` has the part for listed hosts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ftray.autoscaler.provider import ClusterAccess, ProviderError
 from ftray.autoscaler.provider import Failure as ProviderFailure
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.spec import ClusterSpec
-from ftray.cli import up_heads, up_record
+from ftray.cli import up_heads, up_record, up_ssh
 from ftray.cli.find import connect
 from ftray.cli.options import prints_answer, session_root_option
 from ftray.cli.output import USAGE, Failure, warn
@@ -42,6 +42,9 @@ IDENTITY = ("count", "host", "advertise", "port", "gcs_dir", "tls_dir")
 
 
 def _show(answer: dict[str, Any]) -> None:
+    if answer["provider"] == up_ssh.PROVIDER:
+        up_ssh.show_up(answer)
+        return
     warn(*answer["warnings"])
     new = answer["created"] or answer["heads_started"]
     what = "is ready" if new else "is updated" if answer["changed"] else "is up to date"
@@ -78,13 +81,23 @@ def _show(answer: dict[str, Any]) -> None:
 @session_root_option
 @prints_answer(_show)
 def command(cluster_file: str, address: str | None, session_root: str | None) -> dict[str, Any]:
-    """Start a cluster that grows and shrinks with its work, as CLUSTER_FILE describes it.
+    """Start the cluster that CLUSTER_FILE describes: on your machines by SSH, or with an autoscaler.
 
-    Starts the heads on this machine, unless the file or --address names running ones, and returns when the autoscaler
-    runs. Run it again to apply a changed file, or to restart heads that have died. `ftray down` removes the cluster.
+    If the file lists hosts, each gets a copy of this Python and ftray, a token and certificates, and a node. Three of
+    them become heads. The hosts need no root, Python or internet.
+
+    If the file has node types, the heads start on this machine, unless the file or --address names running ones. The
+    command returns when the autoscaler runs.
+
+    Run it again to apply a changed file, or to restart what has died. `ftray down` removes the cluster.
 
     \b
-    The smallest file, whose machines are local processes:
+    A file with hosts:
+      [ssh]
+      hosts = ["alpha", "beta", "ada@10.0.0.7"]
+
+    \b
+    A file for the autoscaler, whose machines are local processes:
       [node_types.worker]
       resources = { CPU = 2 }
       max_nodes = 4
@@ -96,12 +109,17 @@ def command(cluster_file: str, address: str | None, session_root: str | None) ->
 
     \b
     Exit codes:
-      0  the autoscaler runs with this file
-      1  a head did not start, or the provider cannot be used; the message gives the cause and a remedy
+      0  every host has a node, or the autoscaler runs with this file
+      1  a host, a head or the provider has failed; the message gives the cause and a remedy
       2  usage error, or a mistake in the file
       3  no cluster was found at the address
     """
     file = read_file(cluster_file)
+    if file.ssh is not None:
+        if address is not None:
+            raise Failure("a file with [ssh] starts its own heads", "leave --address out", USAGE)
+        # FTRAY_TLS_DIR is not used, because it may be that of another cluster.
+        return up_ssh.up(file.spec.name, file.ssh, tls_dir_of() if _has_tls_option() else file.head.tls_dir)
     root = session_root or default_root()
     spec = file.spec
     head = file.head
@@ -151,10 +169,13 @@ def read_file(path: str) -> ClusterFile:
 
 def with_certificates(head: Head) -> Head:
     """Settles the folder of certificates, for the record and this process: --tls-dir, the file's, or FTRAY_TLS_DIR."""
-    by_option = click.get_current_context().get_parameter_source("tls_dir") is ParameterSource.COMMANDLINE
-    if head.tls_dir and not by_option:
+    if head.tls_dir and not _has_tls_option():
         os.environ[TLS_DIR_VARIABLE] = head.tls_dir
     return msgspec.structs.replace(head, tls_dir=tls_dir_of() or None)
+
+
+def _has_tls_option() -> bool:
+    return click.get_current_context().get_parameter_source("tls_dir") is ParameterSource.COMMANDLINE
 
 
 def _existing(root: str, spec: ClusterSpec, head: Head, old: Record | None) -> tuple[Record, int]:

@@ -407,6 +407,7 @@ class Node:
         """Describes this node in its session folder, for discovery."""
         known: dict[str, Any] = {"started": self.info.started_s, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
+        known["endpoint"] = self.info.address
         known["stop_drain_ms"] = self.reactor.config.stop_drain_ms
         if self.gcs.own_endpoint:
             known["head_endpoint"] = self.gcs.own_endpoint

@@ -1,6 +1,6 @@
 """The commands of the README and of the tutorial work as written, in order, and print what the pages say.
 
-A ```python block is saved on the first machine, under the last file name in the text before it. In a ```console block,
+A ```python or ```toml block is saved on the first machine, under the last file name before it. In a ```console block,
 `$ ` or `NAME$ ` begins a command for the shell of that machine, and the lines below it are its output. There `...` is
 anything, and `<word>` is a value that later commands use. A block without a prompt has the rest of the output of the
 first machine's last command, which runs beside the commands in between.
@@ -17,6 +17,8 @@ import pytest
 from support.machines import Machine, network
 from support.processes import ROOT
 from support.snippets import FENCE
+from support.ssh_team import hide_python
+from support.sshd import USER, SshClient, SshServer
 
 PAGES = {"README.md": [""], "docs/tutorial.md": ["alpha", "beta"]}
 """Each page's machines, as its prompts name them."""
@@ -53,9 +55,9 @@ def steps(text: str, first_machine: str) -> list[Save | Command | RestOfOutput]:
     found: list[Save | Command | RestOfOutput] = []
     for block in FENCE.finditer(text):
         language, body = block.groups()
-        assert language in ("python", "console"), f"nothing would check this block:\n{block[0]}"
-        if language == "python":
-            found.append(Save(re.findall(r"`(\w+\.py)`", text[: block.start()])[-1], body))
+        assert language in ("python", "toml", "console"), f"nothing would check this block:\n{block[0]}"
+        if language != "console":
+            found.append(Save(re.findall(r"`(\w+\.(?:py|toml))`", text[: block.start()])[-1], body))
             continue
         before, *parts = PROMPT.split(body)
         if before:
@@ -77,10 +79,13 @@ def pattern(prints: str) -> re.Pattern[str]:
 
 
 class Terminal:
-    """A new user's shell in an empty folder: it has none of the tests' variables."""
+    """A new user's shell in an empty folder: it has none of the tests' variables. With `host`, it is a login there."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, host: str = "") -> None:
         self.machine = machine
+        if host:
+            self._shell = machine.program_of("ssh", f"{USER}@{host}", "bash 2>&1")
+            return
         machine.run("mkdir", "/tmp/project")
         variables = [f"PATH={Path(sys.executable).parent}:/usr/bin:/bin", f"PYTHONPATH={ROOT}", "HOME=/tmp"]
         self._shell = machine.program_of("env", "-i", "-C", "/tmp/project", *variables, "LANG=C.UTF-8", "bash")
@@ -108,7 +113,7 @@ class Terminal:
 
 @pytest.mark.slow
 @pytest.mark.waits
-@pytest.mark.needs("namespaces")
+@pytest.mark.needs("namespaces", "sshd")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", PAGES)
 def test_the_commands_work_as_written(page: str) -> None:
@@ -117,8 +122,15 @@ def test_the_commands_work_as_written(page: str) -> None:
         for name, machine in machines.items():
             machine.run("hostname", name or "laptop")
             machine.names |= {other or "laptop": each.address for other, each in machines.items()}
-        terminals = {name: Terminal(machine) for name, machine in machines.items()}
-        first = terminals[PAGES[page][0]]
+        first = Terminal(made[0])
+        terminals = {PAGES[page][0]: first}
+        if others := PAGES[page][1:]:
+            client = SshClient(made[0])
+            for name, machine in machines.items():
+                client.may_log_in(SshServer(machine), name)
+            for name in others:
+                hide_python(machines[name])
+                terminals[name] = Terminal(made[0], name)
         values = {}
         for step in page_steps(page):
             if isinstance(step, Save):

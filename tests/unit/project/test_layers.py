@@ -232,6 +232,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.slurm": (*CORE, "ftray.session"),
     "ftray.autoscaler": (*CORE, "ftray.session", "ftray.slurm"),
+    "ftray.ssh": ("ftray", *CORE, "ftray.session", "ftray.autoscaler", "ftray.admin"),
     "ftray.autoscaler.sdk": ("ftray.api",),
     "ftray.api": BELOW_API,
     "ftray.checkpoints.api": ("ftray.api", *BELOW_API),

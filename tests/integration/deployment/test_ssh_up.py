@@ -1,0 +1,236 @@
+"""`ftray up` and `ftray down` through a real sshd, as a user without root, on hosts without Python or internet."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from support.machines import Machine, Program, outage
+from support.processes import wait_for_none, wait_until
+from support.ssh_team import FILE, FTRAY, RECORD, Team, heads, outcomes, team_of
+from support.sshd import HOME, USER, USER_ID, file_on
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("namespaces", "sshd"), pytest.mark.timeout(240)]
+
+ODD = """it's "a" $(touch pwned) `touch pwned` %h é*"""
+COUNT = """
+import ftray
+
+@ftray.remote(durable=True)
+class Counter:
+    value = 0
+
+    def add(self):
+        self.value += 1
+        return self.value
+
+ftray.init(namespace="team")
+print(ftray.get(Counter.options(name="counter", lifetime="detached", get_if_exists=True).remote().add.remote()))
+"""
+DESCRIBE = """
+import ftray, json, os, sys
+
+@ftray.remote
+def describe():
+    import iniconfig
+    return [os.getuid(), sys.version, os.environ["ODD"]]
+
+print(json.dumps(ftray.get(describe.remote())))
+"""
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+LISTEN = "import socket, sys; server = socket.create_server(('', 6380)); print('listening'); sys.stdin.read()"
+
+
+def count(team: Team) -> int:
+    return int(team.connected(sys.executable, "-c", COUNT).split()[-1])
+
+
+def interrupt_at(team: Team, progress: str, then=lambda: True) -> str:
+    """Presses Ctrl-C when `ftray up` has printed this, and returns all its output."""
+    program = team.laptop.program_of("env", "--default-signal=INT", *FTRAY, "up", FILE)
+    program.read(progress)
+    wait_until(then, 60)
+    psutil.Process(program.process.pid).children()[0].send_signal(signal.SIGINT)
+    program.read("Error: interrupted")
+    assert program.process.wait(30) == 130
+    return program.output
+
+
+def test_hosts_fail_in_each_way_and_the_next_up_finishes_the_work() -> None:
+    with team_of("abcdef") as team:
+        text = json.dumps(ODD)
+        settings = f'directory = {text}\nenv = {{ ODD = {text} }}\npackages = ["iniconfig"]'
+        team.write_file("abcdef", settings)
+        (team.home("a") / ".bashrc").write_text("printf 'a greeting without a newline'")
+        network_of_b = f"--net=/proc/{team.hosts['b'].pid}/ns/net"
+        listener = Program(subprocess.Popen(["nsenter", network_of_b, sys.executable, "-uc", LISTEN], **PIPES))
+        team.hosts["c"].run("mount", "-t", "tmpfs", "-o", f"size=8m,uid={USER_ID}", "tmpfs", HOME)
+        team.servers["d"].authorized_keys.write_text("")
+        team.client.configure("Host f", "HostKeyAlias stranger", "Host c", "ProxyJump a")
+        with contextlib.closing(listener), outage([team.hosts["e"]], "host-unreachable"):
+            listener.read("listening")
+            output = interrupt_at(team, "a: installing", lambda: list(team.home("a").glob("*/team/a/releases/*/*")))
+            assert "a  unfinished" in output and "Traceback" not in output
+            first = team.up(exit_code=1)
+            assert listener.process.poll() is None
+        assert outcomes(first) == {"a": "started", **dict.fromkeys("bcdef", "failed")}
+        signs = ["port 6380 is in use", "disk is too full", "ssh-copy-id", "host is up", "host's key"]
+        for row, sign in zip(first["hosts"][1:], signs, strict=True):
+            assert sign in row["error"] + row["remedy"]
+        assert count(team) == 1
+
+        rotated = team.connected(*FTRAY, "token", "rotate")
+        team.hosts["c"].run("mount", "-o", "remount,size=1g", HOME)
+        team.write_file("abc", settings)
+        second = team.up()
+        assert outcomes(second) == {"a": "running", "b": "started", "c": "started"}
+        assert heads(second) == "abc" and second["cluster_id"] == first["cluster_id"] and not second["warnings"]
+        assert json.loads(team.connected(sys.executable, "-c", DESCRIBE)) == [USER_ID, sys.version, ODD]
+
+        # A colleague has only the file, and no route but SSH.
+        team.laptop.nft(
+            "table inet only_ssh { chain out { type filter hook output priority 0; tcp dport != 22 drop; }; }"
+        )
+        third = team.up(XDG_STATE_HOME="/tmp/colleague")
+        assert not third["changed"] and not third["warnings"]
+        assert [row["node_id"] for row in third["hosts"]] == [row["node_id"] for row in second["hosts"]]
+
+        token = file_on(team.laptop, f"{RECORD}/token").read_bytes()
+        assert file_on(team.laptop, third["token_file"]).read_bytes() == token
+        assert token.decode() in rotated
+        assert token.decode() not in team.printed and "PRIVATE KEY" not in team.printed
+        for name in "abc":
+            folder = team.home(name) / ODD / "team" / name
+            logs = [folder / "start.log", *file_on(team.hosts[name], f"/tmp/ftray-{USER_ID}").glob("*/logs/*.log")]
+            assert not any(token in each for each in (*team.processes(name), *map(Path.read_bytes, logs)))
+            assert {each.stat().st_mode & 0o077 for each in (folder, folder / "token", folder / "tls/tls.key")} == {0}
+            assert len(list(folder.glob("releases/*"))) == 1
+
+        assert not team.ftray("down")["found"]
+        assert outcomes(team.ftray("down", "-n", "team")) == dict.fromkeys("abc", "removed")
+        for name in "abc":
+            wait_for_none(lambda name=name: team.processes(name))
+            assert {each.name for each in team.home(name).rglob("*")} <= {ODD, ".bashrc"}
+        assert not file_on(team.laptop, RECORD).exists()
+        assert not team.ftray("down", FILE)["found"]
+
+
+@pytest.mark.long
+def test_up_repairs_a_power_cut_a_lost_disk_and_a_lost_machine() -> None:
+    with team_of("abcd") as team:
+        team.write_file("abc")
+        interrupt_at(team, "b: starting a head")
+        first = team.up()
+        assert heads(first) == "abc" and count(team) == 1
+
+        team.ssh("a", ".ftray/team/a/bin/ftray", "stop")
+        team.connected(*FTRAY, "token", "rotate", "--force", "--wait=3")  # Neither a nor the laptop gets this token.
+        for name in "abc":
+            team.hosts[name].power_off()
+        team.write_file("abcd")
+        assert "no leader" in team.up(exit_code=1)["error"], "d must not found a second cluster"
+        team.write_file("abc")
+        for name in "abc":
+            team.boot(name)
+        next(team.home("b").glob(".ftray/team/b/releases/*/lib/*/site-packages/trio/__init__.py")).unlink()
+        assert outcomes(team.up()) == dict.fromkeys("abc", "started")
+        assert count(team) == 2
+
+        team.hosts["a"].power_off()
+        team.boot("a")
+        shutil.rmtree(team.home("a") / ".ftray")
+        assert outcomes(team.up()) == {"a": "started", "b": "running", "c": "running"}
+
+        team.hosts["c"].power_off()
+        team.write_file("abd")
+        last = team.up()
+        assert last["address"] == "a:6380,b:6380,d:6380" and last["cluster_id"] == first["cluster_id"]
+        assert count(team) == 3
+        assert outcomes(team.ftray("down", FILE)) == {**dict.fromkeys("abd", "removed"), "c": "failed"}
+
+
+@pytest.mark.long
+def test_a_third_host_brings_three_heads_and_changes_wait_for_a_restart() -> None:
+    with team_of("abc") as team:
+        team.write_file("ab", head="")
+        assert heads(team.up()) == "a"
+        foreign = team.home("c") / ".ftray/team/c"
+        team.ssh("c", "mkdir", "-p", ".ftray/team/c/thesis")
+        team.write_file("abc", 'labels = { rack = "7" }', head="")
+        failed = team.up(exit_code=1)
+        assert outcomes(failed) == {"a": "running", "b": "running", "c": "failed"}
+        assert [each.name for each in foreign.iterdir()] == ["thesis"]
+        shutil.rmtree(foreign)
+        grown = team.up()
+        assert heads(grown) == "abc" and [each[:12] for each in grown["warnings"]] == ["a still runs"]
+        team.ssh("a", ".ftray/team/a/bin/ftray", "stop")
+        assert not team.up()["warnings"]
+        code = "import ftray; ftray.init(); print([x['Labels']['rack'] for x in ftray.nodes() if x['Alive']])"
+        assert "['7', '7', '7']" in team.connected(*FTRAY, "job", "submit", "--", "python", "-c", code)
+
+
+USER_SYSTEMD = f"""
+set -e
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
+chown -R {USER} /sys/fs/cgroup
+mount -t tmpfs tmpfs /var/lib
+mkdir -p /run/systemd/system /var/lib/systemd/linger
+touch /var/lib/systemd/linger/{USER}
+install -d -o {USER} -m 700 /run/user/{USER_ID}
+exec setpriv --reuid {USER} --regid {USER} --clear-groups --reset-env \\
+    env XDG_RUNTIME_DIR=/run/user/{USER_ID} /lib/systemd/systemd --user
+"""
+
+
+@pytest.fixture
+def control_group() -> Iterator[Path]:
+    """An empty group of version 2 below this process's, which a systemd may manage."""
+    mounts = [each.mountpoint for each in psutil.disk_partitions(all=True) if each.fstype == "cgroup2"]
+    if not (mounts and os.access(mounts[0], os.W_OK) and os.path.exists("/lib/systemd/systemd")):
+        pytest.skip("this test needs systemd, and control groups of version 2")
+    own = Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
+    group = Path(mounts[0], own, f"ftray-test-{secrets.token_hex(4)}")
+    group.mkdir()
+    yield group
+    for folder, _, _ in os.walk(group, topdown=False):
+        os.rmdir(folder)
+
+
+def start_user_systemd(machine: Machine, group: Path) -> None:
+    """Does what logind does at boot for a user who lingers. The machine sees only a new group below `group`."""
+    inner = group / secrets.token_hex(4)
+    inner.mkdir()
+    enter = 'echo $$ >"$1/cgroup.procs" && exec unshare --cgroup sh -c "$2"'
+    machine.program_of("sh", "-c", enter, "sh", str(inner), USER_SYSTEMD)
+    wait_until(file_on(machine, f"/run/user/{USER_ID}/systemd/private").exists)
+
+
+@pytest.mark.long
+def test_the_users_systemd_restarts_the_node_after_a_reboot(control_group: Path) -> None:
+    with team_of("a") as team:
+        host = team.hosts["a"]
+        team.write_file("a", f"systemd = true\ndirectory = {json.dumps(ODD)}")
+        assert "enable-linger" in team.up(exit_code=1)["hosts"][0]["remedy"]
+        start_user_systemd(host, control_group)
+        assert outcomes(team.up()) == {"a": "started"} and count(team) == 1
+        team.connected(*FTRAY, "token", "rotate")
+        host.power_off()
+        team.boot("a")
+        log = team.home("a") / ODD / "team/a/start.log"
+        log.write_text("")
+        start_user_systemd(host, control_group)
+        wait_until(lambda: '"ok": true' in log.read_text(), 60)
+        assert outcomes(team.up()) == {"a": "running"} and count(team) == 2
+        team.ftray("down", FILE)
+        wait_for_none(lambda: [each for each in team.processes("a") if b"ftray" in each])
+        assert not list(team.home("a").rglob("*.service"))
