@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 import time
-from importlib.machinery import BuiltinImporter
+from importlib.machinery import BuiltinImporter, PathFinder
 
 from ftray.portability.platforms import IS_LINUX
 
@@ -31,7 +31,7 @@ monotonic = _time.perf_counter
 sleep = _time.sleep
 
 
-def wall_time() -> float:
+def _untravelled_time() -> float:
     """Seconds since the epoch."""
     if "time_machine" in sys.modules and IS_LINUX and _is_travelling():
         return _time.clock_gettime(_CLOCK_REALTIME_COARSE)
@@ -43,3 +43,7 @@ def _is_travelling() -> bool:
         return bool(sys.modules["time_machine"].escape_hatch.is_travelling())
     except (AttributeError, KeyError):  # Another thread is still importing it, or it is a module of the program.
         return False
+
+
+# Each task reads this clock, so it is the built-in function unless time-machine is installed.
+wall_time = _untravelled_time if PathFinder.find_spec("time_machine") else _time.time

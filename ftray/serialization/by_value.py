@@ -230,12 +230,16 @@ def set_function_state(function: Any, state: Any) -> None:
     """Sets a function's attributes and the globals that it uses.
 
     With shared globals, an existing variable keeps its value. Functions, classes and modules are always overwritten, so
-    a redefined function replaces the old one.
+    a redefined function replaces the old one. Copies of an unchanged function share its attributes.
     """
     learn(state[1].pop(SOURCE, None))
     if _state.modules is not None:
         slots = state[1]
         there = function.__globals__
+        known = there.get(slots["__qualname__"])
+        if type(known) is FunctionType and known.__code__ == function.__code__ and not function.__closure__:
+            function.__dict__ = known.__dict__
+            state = {name: value for name, value in state[0].items() if name not in known.__dict__}, slots
         slots["__globals__"] = {
             name: value
             for name, value in slots["__globals__"].items()
@@ -292,6 +296,18 @@ def make_type_alias(name: str, value: Any, parameters: tuple[Any, ...]) -> Any:
     """The equivalent of `type name[parameters] = value` (Python 3.12+)."""
     kind: Any = getattr(typing, "TypeAliasType")  # noqa: B009
     return kind(name, value, type_params=parameters)
+
+
+def reduce_random_function(method: Any) -> Any:
+    """Names a function like `random.random`, which is a method of its module's hidden generator. With a copy of that
+    generator, every worker would draw the same numbers. NotImplemented for anything else."""
+    if type(method.__self__).__name__ not in ("Random", "RandomState"):
+        return NotImplemented
+    for name in ("random", "numpy.random"):
+        module = sys.modules.get(name)
+        if module is not None and vars(module).get(method.__name__) is method:
+            return getattr, (module, method.__name__)
+    return NotImplemented
 
 
 def _reduce_weak_dict(weak: Any) -> Any:

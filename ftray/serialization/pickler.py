@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pickle import PickleBuffer
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -154,6 +154,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce_data(obj, self._out_of_band)
         if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
             self.modules[module_name_of(obj)] = None
+            if kind is BuiltinFunctionType or kind is MethodType:
+                return by_value.reduce_random_function(obj)
         if kind is memoryview:
             return _reduce_memoryview(obj) if obj.format in _VIEW_FORMATS else NotImplemented
         if issubclass(kind, BaseException):

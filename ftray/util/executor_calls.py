@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from types import FunctionType, MethodType
 from typing import Any
 
+from ftray.serialization.by_value import arrivals_of
 from ftray.serialization.codec import deserialize
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
@@ -30,6 +31,25 @@ EXECUTORS_MAX = 64
 _functions: OrderedDict[tuple[bytes, bytes], Callable[..., Any]] = OrderedDict()
 _initialized: OrderedDict[bytes, Callable[..., Any] | BaseException] = OrderedDict()
 """Each executor's initializer, once it has run here, or the exception that it raised."""
+
+
+class _InitializedClass:
+    """What an initializer has assigned to a class of the main script. Each pickle with that class overwrites it."""
+
+    def __init__(self, cls: type, before: dict[str, Any]) -> None:
+        self._cls = cls
+        self._arrivals = arrivals_of(cls)
+        self._assigned = {name: value for name, value in vars(cls).items() if before.get(name, value) is not value}
+
+    def restore(self) -> None:
+        if self._arrivals != arrivals_of(self._cls):
+            self._arrivals = arrivals_of(self._cls)
+            for name, value in self._assigned.items():
+                setattr(self._cls, name, value)
+
+
+_classes: dict[bytes, list[_InitializedClass]] = {}
+"""The classes that each initializer in `_initialized` uses."""
 
 
 class InitializerFailed(Exception):
@@ -69,6 +89,8 @@ def _prepared(key: bytes, function: Any) -> Any:
     """Loads a function that is a pickle. Makes errors and logs name it rather than the wrapper."""
     if type(function) is bytes:
         function = _loaded(key, function)
+    for each in _classes.get(key, ()):
+        each.restore()
     context = current_task.get()
     if context is not None:
         context.function_name = name_of(function)
@@ -107,16 +129,25 @@ def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
         function: Any = None
         try:
             function, args = deserialize(initializer)
+            before = {cls: dict(vars(cls)) for cls in _classes_of(function)}
             run_separately("initializer", _prepared(key, function), *args)
+            _classes[key] = [_InitializedClass(*each) for each in before.items()]
             done = function
         except (Exception, SystemExit) as error:
             done = error
         _initialized[key] = done
         if len(_initialized) > EXECUTORS_MAX:
-            _initialized.popitem(last=False)
+            _classes.pop(_initialized.popitem(last=False)[0], None)
     if isinstance(done, BaseException):
         raise InitializerFailed("the executor's initializer failed in this worker") from done
     return done
+
+
+def _classes_of(initializer: Any) -> list[type]:
+    """The classes that an initializer names or is a method of, as far as they were sent by value."""
+    used: list[Any] = [getattr(initializer, "__self__", None)]
+    used += [value for variables in _globals_of(initializer, "") for value in variables.values()]
+    return [each for each in used if issubclass(type(each), type) and arrivals_of(each)]
 
 
 def _share_globals(initializer: Any, things: Iterable[Any]) -> None:
@@ -140,6 +171,8 @@ def _globals_of(thing: Any, module: Any) -> list[dict[str, Any]]:
         thing = thing.func
     if isinstance(thing, MethodType):
         thing = thing.__func__
+    if type(thing) is _CACHED_FUNCTION:
+        thing = thing.__wrapped__
     if isinstance(thing, FunctionType):
         return [thing.__globals__]
     kind = thing if isinstance(thing, type) else type(thing)
@@ -149,4 +182,5 @@ def _globals_of(thing: Any, module: Any) -> list[dict[str, Any]]:
     return list({id(each.__globals__): each.__globals__ for each in methods}.values())
 
 
+_CACHED_FUNCTION: Any = type(functools.cache(name_of))
 _DATA = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))

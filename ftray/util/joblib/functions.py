@@ -16,8 +16,7 @@ from typing import Any
 from ftray.exceptions import SerializationError
 from ftray.serialization.codec import serialize
 from ftray.util.call_engine import is_plain_function
-
-_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+from ftray.util.multiprocessing.worker import SCALARS
 
 
 class _Pickled:
@@ -42,7 +41,7 @@ class LastFunction:
         if not is_plain_function(function) or function.__module__ != "__main__":
             return None
         for other, args, kwargs in batch.items:
-            if other is not function or not _SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+            if other is not function or not SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
                 return None
         known, sent = self._last
         if known is not function:

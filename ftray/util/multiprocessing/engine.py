@@ -44,6 +44,7 @@ from ftray.util.multiprocessing.worker import (
     HANDED_BACK_PICKLED,
     LAST,
     PICKLED,
+    SCALARS,
     SMALL_BYTES_MAX,
     Answer,
     PoolWorker,
@@ -119,6 +120,17 @@ class Engine(CallEngine[Effect]):
         with self.lock:
             self.scheduler.submit(batches)
         self.dispatch()
+
+    def submit_copy(self, batch: Batch) -> None:
+        """Submits a batch with its items as they are now."""
+        if not SCALARS.issuperset(map(type, batch.items)):
+            try:
+                batch.items = self._packed(batch.items)
+            except Exception as error:
+                self._complete(batch, False, _plain(error))
+                return
+            batch.is_packed = True
+        self.submit([batch])
 
     def call(self, job: Callable[[], AsyncResult], func: Callable[..., Any], items: tuple[Any, Any]) -> Outcome:
         """Runs one call and waits for its outcome. If a worker is idle, it calls that worker directly.
@@ -245,14 +257,21 @@ class Engine(CallEngine[Effect]):
             return None
 
     def _pack(self, run: Run) -> tuple[int, Any]:
-        """Pickles a batch's items once. Items that hold references become an object, so that those are counted."""
         batch = run.batches[0]
-        pickled = serialize(batch.items, "items")
-        run.is_small = not pickled.refs and pickled.size <= SMALL_BYTES_MAX
+        packed = batch.items if batch.is_packed else self._packed(batch.items)
+        if isinstance(packed, ObjectRef):
+            run.is_small = False
+            return batch.kind, packed
+        run.is_small = len(packed) <= SMALL_BYTES_MAX
+        return batch.kind | PICKLED, packed
+
+    def _packed(self, items: Any) -> bytes | ObjectRef[Any]:
+        """Pickles a batch's items once. Items that hold references become an object, so that those are counted."""
+        pickled = serialize(items, "items")
         core = self.core
         if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
-            return batch.kind, ObjectRef(core.objects.put(pickled), core.objects)
-        return batch.kind | PICKLED, pickled.to_bytes()
+            return ObjectRef(core.objects.put(pickled), core.objects)
+        return pickled.to_bytes()
 
     def _call(self, worker: _Worker, method: str, run: Run, kind: int, items: Any) -> ObjectRef[Any]:
         function = run.batches[0].function
@@ -269,7 +288,7 @@ class Engine(CallEngine[Effect]):
         bundle = []
         size_bytes = 0
         for batch in run.batches:
-            if size_bytes > BUNDLE_BYTES_MAX or (pickled := pickle_if_small(batch.items)) is None:
+            if size_bytes > BUNDLE_BYTES_MAX or (pickled := _small_pickle(batch)) is None:
                 break
             bundle.append(pickled)
             size_bytes += len(pickled)
@@ -328,9 +347,11 @@ class Engine(CallEngine[Effect]):
             return self.scheduler.finished(run)
 
     def _on_report(self, report: Report, reply: ObjectRef[Any]) -> None:
-        ok, value, _ = self._load(reply)
+        ok, value, was_long = self._load(reply)
         if ok:
             with self.lock:
+                if was_long:
+                    self.scheduler.spread_after(report.run, len(value))
                 report.done = list(zip(self.scheduler.narrow(report.run, len(value), len(value) + 1), value))
         else:  # Without the report nobody knows which batches have run, even if the worker is alive.
             self._kill(report.run.number)
@@ -415,6 +436,12 @@ class Engine(CallEngine[Effect]):
         self.waiting.end()
 
 
+def _small_pickle(batch: Batch) -> bytes | None:
+    if not batch.is_packed:
+        return pickle_if_small(batch.items)
+    return batch.items if isinstance(batch.items, bytes) and len(batch.items) <= SMALL_BYTES_MAX else None
+
+
 def _unpickled(ok: bool, pickled: bytes) -> Outcome:
     try:
         return ok, deserialize(pickled)
@@ -433,7 +460,13 @@ def _unread(error: Exception) -> Exception:
     from multiprocessing.pool import MaybeEncodingError  # type: ignore[attr-defined]
 
     _raise_if_interrupt(error)
-    return MaybeEncodingError(error, "the result") if isinstance(error, SerializationError) else error
+    if not isinstance(error, SerializationError):
+        return error
+    failure = MaybeEncodingError(error, None)
+    failure.value = "a call's return value"
+    failure.exc = str(getattr(error, "cause", None) or error)
+    converted: Exception = failure
+    return converted
 
 
 def _plain(error: Exception) -> Exception:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import MAP
+from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.engine import Engine
@@ -30,6 +31,8 @@ log = logging.getLogger("ftray.util")
 AHEAD_BATCHES = 64
 AHEAD_BUNDLES = 4
 """For each worker, `imap` reads so many unfinished batches or bundles ahead from its iterable, whichever is more."""
+AHEAD_STORED = 3
+"""The same for batches that take space in the object store."""
 
 
 class AsyncResult:
@@ -197,7 +200,7 @@ class IMapIterator(Iterator[Any]):
 
     def feed(self, func: Callable[[Any], Any], items: Iterator[Any], chunksize: int) -> None:
         """Reads the input and submits its batches, in a separate thread. Each batch is submitted before the next is
-        read, because the input may wait for its result."""
+        read, because the input may wait for its result, or reuse its objects."""
         engine = self._engine
         scheduler = engine.scheduler
         try:
@@ -206,10 +209,14 @@ class IMapIterator(Iterator[Any]):
                 if scheduler.broken is not None:
                     raise scheduler.broken
                 self._submitted += 1
-                engine.submit([Batch(self, self._submitted - 1, MAP, function, chunk, len(chunk))])
-                ahead_max = scheduler.size * max(AHEAD_BATCHES, AHEAD_BUNDLES * function.bundle_max)
+                batch = Batch(self, self._submitted - 1, MAP, function, chunk, len(chunk))
+                engine.submit_copy(batch)
+                if isinstance(batch.items, ObjectRef):
+                    ahead_max = scheduler.size * AHEAD_STORED
+                else:
+                    ahead_max = scheduler.size * max(AHEAD_BATCHES, AHEAD_BUNDLES * function.bundle_max)
                 if self._submitted - self._delivered >= ahead_max:
-                    self._wait_for_deliveries(self._submitted - ahead_max // 2)
+                    self._wait_for_deliveries(self._submitted - 2 * ahead_max // 3)
         except BaseException as error:
             self._submitted += 1
             self.deliver(Batch(self, self._submitted - 1, MAP, Function(None, None), None), False, error)

@@ -80,6 +80,8 @@ class Batch(Struct, eq=False):
     deaths: int = 0
     solo: bool = False
     """Whether the batch must be its worker's only batch."""
+    is_packed: bool = False
+    """Whether `items` is already a pickle, or a reference to one."""
 
 
 class StartWorker(Struct, frozen=True):
@@ -280,6 +282,11 @@ class PoolScheduler:
             worker.is_returning = True
             self._relist(worker)
         return batches[:start]
+
+    def spread_after(self, run: Run, position: int) -> None:
+        """Precedes `narrow` for a bundle that ends at a long batch. The next may be long too, so they run alone."""
+        for batch in run.batches[position + 1 : position + 1 + self.size]:
+            batch.solo = True
 
     def finished(self, run: Run) -> bool:
         """Records that a worker finished a run, successfully or not. Returns False if the outcome does not count,

@@ -71,12 +71,12 @@ HANDED_BACK_PICKLED = serialize(HANDED_BACK).to_bytes()
 Answer = tuple[bool, Any, float]
 """(True, result or list of results, microseconds) or (False, exception, microseconds)."""
 
-_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 
 
 def pickle_if_small(value: Any) -> bytes | None:
     """Pickles items or results for a bundle. None if they are large, hold references, or cannot be pickled."""
-    if type(value) is list and _SCALARS.issuperset(map(type, value)):
+    if type(value) is list and SCALARS.issuperset(map(type, value)):
         data = dumps(value, PROTOCOL)
         return data if len(data) <= SMALL_BYTES_MAX else None
     try:
@@ -93,6 +93,7 @@ class _Bundle:
 
     def __init__(self) -> None:
         self.outcomes: list[tuple[bool, bytes]] = []
+        self.started_s = system.perf_counter()
         self._size_bytes = 0
         self._has_ended = False
         self._lock = threading.Lock()
@@ -150,11 +151,12 @@ class PoolWorker:
         return answer
 
     def report(self) -> Answer:
-        """Ends the preceding bundle, and replies with its other outcomes. A bundle that was handed back has none."""
+        """Ends the preceding bundle, and replies with its other outcomes and whether it was long. A bundle that was
+        handed back has none."""
         bundle = self._unreported or _Bundle()
         self._unreported = None
         bundle.end()
-        return True, bundle.outcomes, 0.0
+        return True, bundle.outcomes, float(system.perf_counter() - bundle.started_s > LONG_S)
 
     def _answer_queued(self) -> None:
         """Answers the calls that are queued behind a long batch, in the monitor's thread."""
@@ -172,7 +174,7 @@ class PoolWorker:
         if kind & AHEAD and self._has_returned_batches:
             return HANDED_BACK
         self._has_returned_batches = False
-        started = system.perf_counter()
+        started = bundle.started_s
         if (context := current_task.get()) is not None:
             context.pool_position = bundle.end
         if not kind & LAST:

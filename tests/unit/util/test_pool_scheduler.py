@@ -109,6 +109,19 @@ def test_few_longer_batches_go_ahead_and_never_the_last(item_us, count, sent) ->
     assert len(runs(scheduler)) == sent
 
 
+def test_the_batches_after_a_long_one_in_a_bundle_go_to_different_workers() -> None:
+    scheduler = scheduler_of(3, None, True)
+    function = known(1.0)
+    function.bundle_max = 10
+    scheduler.submit(batch(index, function) for index in range(30))
+    first, *others = scheduler.take_effects()
+    for run in others:
+        scheduler.finished(run)
+    scheduler.spread_after(first, 4)
+    scheduler.narrow(first, 4, 5)
+    assert runs(scheduler) == [(2, 5), (3, 6)]
+
+
 def test_what_is_behind_a_long_one_comes_back_in_order() -> None:
     scheduler = scheduler_of(2)
     function = known(1.0)
