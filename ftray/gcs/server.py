@@ -303,8 +303,9 @@ class GcsServer(FailsAlone):
 
     def announce_stop(self) -> None:
         """Tells the nodes that are connected to this head that the cluster stops for good."""
-        for link in list(self._nodes.values()):
-            link.send(NodeFenced("the cluster was stopped", cluster_stops=True))
+        for link in self._links:  # This head may already have lost its majority.
+            if link.peer is not None and link.peer.node_id:
+                link.send(NodeFenced("the cluster was stopped", cluster_stops=True))
 
     def _fence(self, link: Link, node: NodeRecord) -> None:
         cause = node.cause.reason if node.cause is not None else ""

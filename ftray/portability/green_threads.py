@@ -82,6 +82,7 @@ class _Sleep:
         self._woken = gevent.event.Event()
 
     def run(self, timeout_s: float | None) -> None:
+        pid = os.getpid()
         _sleeps.add(self)
         try:
             for watcher in self.watchers.values():
@@ -89,6 +90,9 @@ class _Sleep:
             self._woken.wait(None if timeout_s is None or timeout_s < 0 else timeout_s)
         finally:
             self.end()
+        if os.getpid() != pid:  # Unlike a thread, a greenlet survives a fork. It must not go on with its parent's work.
+            self._woken.clear()
+            self._woken.wait()
 
     def end(self) -> None:
         _sleeps.discard(self)

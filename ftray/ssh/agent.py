@@ -168,9 +168,21 @@ class Agent:
         _answer_in(output, "it did not become one of the heads")
 
     def _remove(self) -> None:
+        if (session := self._folder.session()) is not None and session["head"]:
+            _announce_stop(session)
         self._stop(signal.SIGINT)
         self._service.uninstall()
         self._folder.script.unlink()
+
+
+def _announce_stop(head: dict[str, Any]) -> None:
+    """Tells drivers on other machines that the cluster ends. They would take the end of its heads for a restart."""
+    from ftray.wire.node_queries import AnnounceStop
+    from ftray.wire.tool_client import ToolClient
+
+    with contextlib.suppress(FtrayError, OSError):  # A head that does not answer must still be removed.
+        with ToolClient(head["raylet_endpoint"], bytes.fromhex(head["token"]), timeout_s=HEAD_WAIT_S) as tool:
+            tool.ask(AnnounceStop())
 
 
 def _within(timeout_s: float, is_done: Callable[[], bool]) -> bool:

@@ -117,8 +117,7 @@ class PlainLoop(BackgroundLoop):
         try:
             self._on_started()
             while not (self._cancelled or reactor.closed):
-                events = descriptors.poll(min(reactor.next_timer_s(), SLEEP_MAX_S) * 1000.0)
-                if woken in events and not reactor.closed:  # A greenlet survives a fork, and shares its descriptor.
+                if woken in descriptors.poll(min(reactor.next_timer_s(), SLEEP_MAX_S) * 1000.0):
                     wakeup.clear()
                     while self._callbacks:
                         self._callbacks.popleft()()

@@ -446,7 +446,7 @@ class StopNode(NodeQuery["answers.Stopping"]):
 
 
 class AnnounceStop(NodeQuery[dict[str, Any]]):
-    """All heads are about to stop for good. The leader tells the nodes, which end their drivers' sessions."""
+    """All heads are about to stop for good. The head tells its nodes, which end their drivers' sessions."""
 
     what = "announce_stop"
 

@@ -15,6 +15,8 @@ from support.processes import wait_until
 import ftray
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import ClusterNotFoundError, LocalRayletDiedError
+from ftray.session.folders import read_session
+from ftray.ssh import agent
 from ftray.util.multiprocessing import Pool
 
 pytestmark = pytest.mark.heavy
@@ -118,3 +120,11 @@ def test_ftray_down_tells_the_drivers_although_the_heads_have_directories(machin
     ftray.init(f"127.0.0.1:{port}")
     there.run("down", str(file))
     expect_end("was stopped")
+
+
+def test_the_agent_on_an_ssh_host_tells_the_drivers_through_its_head(machines, monkeypatch):
+    with Cluster(heads=1, nodes=0, fsync=False) as cluster:
+        monkeypatch.setenv("FTRAY_TOKEN", cluster.token)
+        ftray.init(cluster.address)
+        agent._announce_stop(read_session(cluster.head_node.session_dir))
+        expect_end("was stopped")

@@ -53,7 +53,7 @@ for name in FREEZERS:
 GREENLETS = """
 import gevent.monkey
 gevent.monkey.patch_all()
-import os, signal, subprocess, sys
+import multiprocessing, os, signal, subprocess, sys
 import gevent
 import ftray
 
@@ -85,6 +85,9 @@ try:
 except KeyboardInterrupt:
     pass
 subprocess.run(["true"], check=True)
+child = multiprocessing.get_context("fork").Process(target=gevent.sleep, args=(0.01,))
+child.start()
+child.join()
 assert ftray.remote(lambda: 42).remote().future().result() == 42
 
 waiting = gevent.spawn(ftray.wait, [never])
@@ -128,7 +131,7 @@ def test_timeouts_hold_in_drivers_and_tasks_while_time_is_frozen(session):
 
 
 def test_greenlets_share_a_session_and_wait_side_by_side():
-    run(GREENLETS)
+    assert "ftray-loop" not in run(GREENLETS).stderr
 
 
 def test_a_driver_works_if_gevent_leaves_threads_alone(session):
