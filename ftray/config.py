@@ -247,6 +247,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a job writes no `.run` file, so `ftray checkpoints prune` knows neither its code nor that it is running."""
     held_state_memory_bytes: int = 0
     """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
+    clients_max: int = 64
+    """The most clients (`ftray://`) that one node serves, including those that may still reconnect. 0 refuses all."""
+    client_grace_ms: int = 3_600_000
+    """How long a client may be out of reach before its job ends. A client's own value replaces the cluster's."""
+    client_memory_bytes_max: int = 2 << 30
+    """A client's session ends if its proxy needs more memory than this. One value may have half of it."""
 
     @property
     def node_timeout_max_ms(self) -> int:

@@ -179,6 +179,11 @@ class LocalRayletDiedError(NodeDiedError):
     """This program's node is dead, or its cluster was stopped or replaced. Call `ftray.init()` for a new session."""
 
 
+class ClientDisconnectedError(LocalRayletDiedError, ConnectionError):
+    """The session of this client has ended, and the cluster frees its objects, tasks and actors. Call
+    `ftray.shutdown()`, then `ftray.init(...)` for a new one."""
+
+
 # --- tasks ----------------------------------------------------------------------------------------------------------
 
 

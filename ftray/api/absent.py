@@ -10,7 +10,7 @@ import importlib
 import sys
 from typing import Any
 
-_CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
+_CLIENT = '`ftray.init("ftray://HOST:PORT")` connects to a cluster from any machine, with the usual API'
 _DEBUGGER = "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it"
 _LIBRARY = "it is a library on top of Ray Core, and ftray replaces only Ray Core"
 _UNDER_ALIAS = "a program that imports it from an installed Ray runs on ftray with `ftray run`"
@@ -21,7 +21,6 @@ ABSENT = {
     "ftray.util.rpdb": _DEBUGGER,
     "ftray.util.iter": "use a generator task, which yields its references one by one",
     "ftray.util.client": _CLIENT,
-    "ftray.client": _CLIENT,
     "ftray.util.pdb": _DEBUGGER,
     "ftray.util.ray_debugpy": _DEBUGGER,
     "ftray.internal": "an object is freed with its last reference, and `ftray memory` lists those that remain",

@@ -247,7 +247,7 @@ class ActorClass(Makes[T, P]):
             with core.runtime.lock:
                 core.actors.creation.abort_creation(actor_id)
                 core.runtime.flush()
-            found = _find(core, register.name, register.namespace)
+            found = core.on_cluster(_find, core, register.name, register.namespace)
             if found is not None:
                 return found
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
@@ -475,7 +475,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     wanted = core.runtime.namespace if namespace is None else namespace
     check_text("the name of an actor", name)
     check_text("namespace", str(wanted))
-    found = _find(core, name, wanted)
+    found = core.on_cluster(_find, core, name, wanted)
     if found is None:
         raise ValueError(f"no live actor is named {name!r} in namespace {wanted!r}")
     if core.checkpoints is not None:

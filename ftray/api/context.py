@@ -295,6 +295,8 @@ def ask_raylet(what: str, /, **arguments: Any) -> Any:
 
 def _exchange(what: str, arguments: dict[str, Any]) -> bytes:
     core = running_core()
+    if core.is_client:
+        return core.on_cluster(_exchange, what, arguments)
     if not core.runtime.raylet_endpoint:  # local mode
         return json.dumps(core.ask_node(what, arguments)).encode()
     answer = Answer()

@@ -39,6 +39,8 @@ PRELOADED = (
     "ftray.session.addresses",
 )  # fmt: skip
 """What a program needs for its first result, and imports while it waits for its node."""
+CLIENT_SCHEMES = {scheme: scheme for scheme in ("ftray", "ftray+http", "ftray+https")}
+"""The schemes that make a program a client, each with ftray's name for it. The alias adds Ray's."""
 _registered_at_fork = False
 _former_hook = sys.__excepthook__
 
@@ -113,7 +115,8 @@ class Session:
         """Whether the first API call started the session, rather than `init`."""
         self._info = info
         known = {name: value for name, value in info.items() if name != "token"}
-        known |= {"address": address_of(info), "gcs_address": address_of(info), **_rays_addresses(core)}
+        known |= {"gcs_address": address_of(info), **_rays_addresses(core)}
+        known["address"] = known.pop("client_address", known["gcs_address"])
         if "dashboard_url" in info:
             known["webui_url"] = self.dashboard_url
         elif not info["session_dir"] or (info.get("head") and not names_heads(known["address"])):
@@ -212,6 +215,8 @@ def init(
       else another node of its cluster here. Without one, it starts a private node that runs no work and ends with this
       program. That needs the cluster's token in FTRAY_TOKEN, and connections in both directions; FTRAY_NODE_HOST,
       FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address. A cluster with TLS also needs FTRAY_TLS_DIR.
+    - "ftray://host:port" makes this program a client of that head. It needs the token too, but only one outgoing
+      connection, which may be a tunnel and may break. "ftray+https://host/path" does the same through a dashboard.
     - A dashboard's URL stands for the addresses of its heads.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
@@ -471,6 +476,14 @@ def _begin(
         _registered_at_fork = True
         os.register_at_fork(after_in_child=_in_child)
     address, new_node = _apply_environment(address, new_node)
+    if address is not None and (client_address := _client_address(address)):
+        _reject_node_options(address, new_node)
+        if trace or checkpoint_dir:
+            raise ValueError(
+                f"a client cannot have {'a trace' if trace else 'a checkpoint_dir'}: run the program with `ftray job "
+                "submit`, or join the cluster with its plain HOST:PORT"
+            )
+        return _begin_client(client_address, namespace, log_to_driver, runtime_env, system_config)
     if address is not None and "://" in address:
         address = _without_url(address)
     own_cluster = address in (None, "local")
@@ -510,6 +523,32 @@ def _begin(
     load("ftray.api.startup.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
     if "include_dashboard" in fields and "dashboard_url" in info:
         print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
+    return _session
+
+
+def _client_address(address: str) -> str:
+    """The address with ftray's own scheme if it is a client's, and else ''. "auto" and folders name local nodes."""
+    scheme, separator, rest = address.strip().partition("://")
+    if not separator or scheme not in CLIENT_SCHEMES or rest == "auto" or rest.startswith(("/", ".", "unix:", "tcp:")):
+        return ""
+    return f"{CLIENT_SCHEMES[scheme]}://{rest}"
+
+
+def _begin_client(
+    address: str,
+    namespace: str,
+    log_to_driver: bool,
+    runtime_env: Mapping[str, Any] | None,
+    system_config: Mapping[str, Any] | None,
+) -> Session:
+    global _session
+    if runtime_env is not None:
+        runtime_env = load("ftray.api.startup.init_arguments").check_environment(runtime_env)
+    client = load("ftray.client.program.session")
+    core, info = client.connect(address, namespace, log_to_driver, runtime_env, system_config or {})
+    _session = Session(core, info, core.printer)
+    atexit.register(shutdown)
+    load("ftray.api.startup.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
     return _session
 
 
@@ -660,9 +699,12 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             core = session._ftray_core
             cluster_ends = _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
-            if failure is None and not (cluster_ends or core.runtime.closed) and session.session_dir:
-                job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)
-            leave(core, node_ends=cluster_ends, failure=failure)
+            if core.is_client:
+                core.leave(failure)
+            else:
+                if failure is None and not (cluster_ends or core.runtime.closed) and session.session_dir:
+                    job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)
+                leave(core, node_ends=cluster_ends, failure=failure)
         finally:
             node, _node = _node, None
             if node is not None:  # A private node first moves the objects that others still hold.

@@ -34,6 +34,7 @@ from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import MEMORY, ResourceSet, whole_bytes
 from ftray.serialization.codec import serialize
 from ftray.wire.placement import LabelRule
+from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
@@ -94,6 +95,9 @@ class PlacementGroup(Bundles):
         """Returns a reference that resolves to this handle once all bundles are reserved. If the group is removed
         first, `get` raises TaskPlacementGroupRemoved."""
         core = get_core()
+        return core.on_cluster(PlacementGroup._watch_readiness, self, core)
+
+    def _watch_readiness(self, core: Core) -> ObjectRef[PlacementGroup]:
         context = core.runtime.context()
         object_id = group_ready_id(context.prefix, context.counter())
         value = serialize(self, "placement group").to_bytes()

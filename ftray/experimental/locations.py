@@ -45,6 +45,10 @@ def get_local_object_locations(obj_refs: Sequence[ObjectRef[Any]]) -> dict[Objec
     """
     core = running_core()
     refs = _checked(obj_refs, "get_local_object_locations")
+    return core.on_cluster(_known_locations, core, refs)
+
+
+def _known_locations(core: Core, refs: list[ObjectRef[Any]]) -> dict[ObjectRef[Any], ObjectLocation]:
     core.runtime.check_entry()
     with core.runtime.lock:
         return {ref: _known(core, ref.binary()) for ref in refs}
@@ -62,6 +66,10 @@ def get_object_locations(
     refs = _checked(obj_refs, "get_object_locations")
     if isinstance(timeout_ms, bool) or not isinstance(timeout_ms, int | float) or timeout_ms != timeout_ms:
         raise UsageTypeError(f"timeout_ms must be a number of milliseconds, or -1 for no limit, not {timeout_ms!r:.80}")
+    return core.on_cluster(_locate, core, refs, timeout_ms)
+
+
+def _locate(core: Core, refs: list[ObjectRef[Any]], timeout_ms: float) -> dict[ObjectRef[Any], ObjectLocation]:
     deadline_s = system.monotonic() + (timeout_ms / 1000 if timeout_ms >= 0 else float("inf"))
     _ask_owners(core, [ref.binary() for ref in refs], deadline_s)
     found = get_local_object_locations(refs)

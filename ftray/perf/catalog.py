@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
+from ftray.perf.client import rows as client
 from ftray.perf.compaction import rows as compaction
 from ftray.perf.everyday import rows as everyday
 from ftray.perf.libraries import rows as libraries
@@ -28,6 +29,7 @@ CATALOG: dict[str, Sequence[Row]] = {
     "spot": spot.ROWS,
     "libraries": libraries.ROWS,
     "preload": preload.ROWS,
+    "client": client.ROWS,
     "pages": pages.ROWS,
     "compaction": compaction.ROWS,
     PUBLISHED: published.ROWS,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -50,7 +50,7 @@ from ftray.session.spec import (
 from ftray.store.arena import Arena
 from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 from ftray.wire.endpoints import tcp_endpoint
-from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
+from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, ROLE_GATEWAY
 from ftray.wire.internal_errors import log_error
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -59,6 +59,7 @@ from ftray.wire.text import shown
 from ftray.wire.tokens import Tokens
 
 if TYPE_CHECKING:
+    from ftray.client.node.gateway import Gateway
     from ftray.durable.node.replica import HeadDirectory
     from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.base.query_server import Query
@@ -447,7 +448,15 @@ class Node:
     # --- for the raylet (`NodeControl`) -------------------------------------------------------------------------------
 
     def _accept(self, link: Link) -> Handler | None:
-        return None if self.exit.reason else self.raylet.accept(link)
+        if self.exit.reason:
+            return None
+        return self._gateway.accept(link) if link.role == ROLE_GATEWAY else self.raylet.accept(link)
+
+    @cached_property
+    def _gateway(self) -> Gateway:
+        from ftray.client.node.gateway import Gateway  # Most nodes never see a client.
+
+        return Gateway(self.reactor, self._services, self.info, self.gcs, self.ready)
 
     def stop(self, reason: str) -> None:
         self.exit.stop(reason)

@@ -42,7 +42,7 @@ def sessions_at(address: str, root: str, state: State = State.HERE, orphans: boo
     if is_url(address):
         raise ValueError(f"{address!r:.200} is a dashboard's URL: give a head's HOST:PORT, which `ftray status` shows")
     if address.startswith("ray://"):
-        raise ValueError(f"{address!r:.200} is for Ray Client: give a head's HOST:PORT, with port 6380 by default")
+        raise ValueError(f"{address!r:.200} is for Ray Client: write ftray:// and a head's port, 6380 by default")
     folder = _folder(address)
     if folder:
         session = read_session(folder, state)

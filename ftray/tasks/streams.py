@@ -111,7 +111,7 @@ class Stream:
 
     __slots__ = (
         "_bytes_max", "_due", "_free_max", "_items_max", "_sizes", "_special", "_reported", "_unreported_bytes",
-        "arrived", "attempt", "bounded", "cut_at", "dropped", "failed", "free", "left", "over", "read",
+        "arrived", "attempt", "bounded", "cut_at", "dropped", "failed", "free", "in_transit", "left", "over", "read",
     )  # fmt: skip
 
     def __init__(self, items_max: int, free_max: int, bytes_max: int) -> None:
@@ -120,6 +120,8 @@ class Stream:
         self.free = not self.bounded
         self.arrived = 0
         self.read = 0
+        self.in_transit = 0
+        """How many of the items that were read have only been passed on to a client, which has yet to read them."""
         self.over = False
         self.failed = False
         """The last item is an error."""
@@ -240,7 +242,7 @@ class Stream:
                 return None
             self._special = DROPPED
             return DROPPED
-        count = self.read
+        count = self.read - self.in_transit
         if self.free:
             if self.bounded and self._special != FREE:
                 self._special = FREE

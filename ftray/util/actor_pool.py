@@ -301,6 +301,7 @@ def _death(result: Any) -> ActorDiedError | None:
     """Returns a finished call's error if it shows that the actor is permanently dead."""
     for ref in result if isinstance(result, list | tuple) else [result]:
         entry = ref._objects.runtime.entries.get(ref._id)
-        if entry is not None and type(entry.value) is ActorDiedError:  # not the TaskError of a failed argument
-            return entry.value
+        error = entry and ref._objects.runtime_error_of(entry)
+        if type(error) is ActorDiedError:  # not the TaskError of a failed argument
+            return error
     return None

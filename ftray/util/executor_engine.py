@@ -130,8 +130,9 @@ class Target:
     remote: RemoteFunction[Any]
     sent: Any
 
-    def cost_us(self) -> int:
-        mean_us = self.remote._ftray_info.mean_us
+    def cost_us(self, round_trip_us: float) -> int:
+        """A client's calls count for less, so that enough of them are dispatched to cover its round trip."""
+        mean_us = self.remote._ftray_info.mean_us / (1 + round_trip_us / AHEAD_US)
         return min(AHEAD_US // 2, int(mean_us) + OVERHEAD_US) if 0 <= mean_us < SHORT_US else AHEAD_US
 
 
@@ -309,7 +310,7 @@ class Engine(CallEngine[Call]):
             return None
         if taken.ticket <= 0:  # The task now holds the user's objects.
             taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
-        taken.cost_us = AHEAD_US if self.one_by_one else target.cost_us()
+        taken.cost_us = AHEAD_US if self.one_by_one else target.cost_us(self.core.round_trip_us)
         with self.lock:
             self.load_us += taken.cost_us
         return ref

@@ -13,6 +13,8 @@ from ftray.api.context import nodes as all_nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs
 from ftray.ids import without_addresses
+from ftray.wire.threads import start_thread
+from ftray.worker.core import Core
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.objects.refs import ObjectRef
 
@@ -35,9 +37,29 @@ def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[st
     core = get_core(given)
     checked = check_refs(given, "util.prefetch")
     wanted = _node_ids(nodes)
-    begun = Prefetch(core.objects, core.raylet, checked, wanted)
+    if not core.is_client:
+        return _begin(core, checked, wanted)
+    future: Future[None] = Future()
+    future.set_running_or_notify_cancel()
+
+    def wait_for_proxy() -> None:
+        try:
+            future.set_result(core.on_cluster(_prefetch_and_wait, core, checked, wanted))
+        except Exception as error:
+            future.set_exception(error)
+
+    start_thread("ftray-prefetch", wait_for_proxy)
+    return future
+
+
+def _begin(core: Core, refs: list[ObjectRef[Any]], node_ids: list[bytes]) -> Future[None]:
+    begun = Prefetch(core.objects, core.raylet, refs, node_ids)
     begun.begin()
     return begun.future
+
+
+def _prefetch_and_wait(core: Core, refs: list[ObjectRef[Any]], node_ids: list[bytes]) -> None:
+    _begin(core, refs, node_ids).result()
 
 
 def _node_ids(given: Any) -> list[bytes]:

@@ -78,6 +78,8 @@ ROLE_TRANSFER = 9
 """Raylet to raylet: object data."""
 ROLE_STATE_REPLICA = 10
 """The role of a link to a raylet that holds a copy of a durable actor's state."""
+ROLE_GATEWAY = 11
+"""A program outside the cluster to a node, which passes the connection to that program's proxy (`ftray/client`)."""
 VIEWER_ROLES = (ROLE_GCS, ROLE_TOOL)
 """The roles that a viewer token may take. `viewers.py` limits their messages."""
 

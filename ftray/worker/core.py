@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ftray import system
 from ftray.config import Config
@@ -66,6 +66,8 @@ if TYPE_CHECKING:
     from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
     from ftray.worker.submission.worker_failures import WorkerFailures
 
+T = TypeVar("T")
+
 
 class CheckpointHooks(Protocol):
     """The components of `ftray/checkpoints`, as the runtime uses them."""
@@ -78,6 +80,11 @@ class CheckpointHooks(Protocol):
 class Core:
     """The runtime state of one driver or worker. `worker_id` identifies it in the cluster."""
 
+    is_client = False
+    """Whether a proxy on the cluster owns this program's objects (`ftray/client`)."""
+    round_trip_us = 0.0
+    """The time of a round trip to that proxy."""
+    functions_type: type[FunctionTable] = FunctionTable
     task_manager: TaskManager
     submitter: TaskSubmitter
     actors: ActorSubmitter
@@ -118,7 +125,7 @@ class Core:
         self.raylet = RayletClient(runtime, self.fail_all, log_sink, trace_sink)
         self.liveness = Liveness(runtime, self.raylet, gcs, self._on_process_dead)
         self.peers = Peers(runtime, self.liveness)
-        self.functions = FunctionTable(runtime, gcs, self.peers)
+        self.functions = self.functions_type(runtime, gcs, self.peers)
         block_in_task = None if runtime.is_driver else self._block_in_task
         self.objects = objects_type(runtime, self.raylet, gcs, self.peers, self.callbacks, block_in_task)
         self.arguments = RepeatedArguments(self.objects)
@@ -160,6 +167,11 @@ class Core:
     def ask_node(self, what: str, arguments: dict[str, Any]) -> Any:
         """Answers a CLI query in a session that has no node."""
         raise LocalRayletDiedError("this session has no node")
+
+    def on_cluster(self, function: Callable[..., T], *arguments: object) -> T:
+        """Calls one of ftray's functions in the process that owns this program's objects, which is this one unless it
+        is a client. Not under the lock."""
+        return function(*arguments)
 
     def when_freed(self, object_id: bytes, callback: Callable[[bytes], object]) -> bool:
         """Calls `callback(object_id)` in a callback thread once nothing holds an object that this process owns. Returns

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 
 class Submission:
-    """The submission components of one driver or worker. Local mode passes subclasses as the `_type` arguments."""
+    """The submission components of one driver or worker. Local mode and clients pass subclasses as `*_type`."""
 
     def __init__(
         self,
@@ -82,6 +82,7 @@ class Submission:
         submitter_type: type[TaskSubmitter] = TaskSubmitter,
         actors_type: type[ActorSubmitter] = ActorSubmitter,
         canceller_type: type[TaskCanceller] = TaskCanceller,
+        copies_type: type[ObjectCopies] = ObjectCopies,
     ) -> None:
         def dispatch() -> None:
             self.submitter.dispatch()
@@ -144,7 +145,7 @@ class Submission:
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
-        objects.copies = copies = ObjectCopies(runtime, raylet, logic, objects.send_frees)
+        objects.copies = copies = copies_type(runtime, raylet, logic, objects.send_frees)
         costs = OwnerCosts(runtime, dispatcher)
         history = OwnerHistory(runtime, raylet, costs)
         unfinished = dispatcher.tasks.by_id.values()

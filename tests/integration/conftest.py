@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import forked_starts, preloading
+from support import clients, forked_starts, preloading
 from support.mixed_cluster import extract
 from support.processes import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
 
@@ -27,6 +27,11 @@ from ftray.session.launcher import NodeProcess
 def _start_servers() -> Iterator[None]:
     with tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp") as folder, forked_starts.servers(folder):
         yield
+
+
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    if clients.REPLACES_SESSIONS:
+        items[:] = filter(clients.suits_a_client, items)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -54,6 +59,9 @@ def release_at(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path
 @pytest.fixture(scope="module")
 def session(request: pytest.FixtureRequest) -> Iterator[Any]:
     """A node with two CPUs; afterwards nothing of it may be left, neither held nor running nor on disk."""
+    if clients.REPLACES_SESSIONS:
+        yield from clients.session_of_module(request)
+        return
     mark = uuid.uuid4().hex
     before = shm_files()
     begin = NodeProcess.begin

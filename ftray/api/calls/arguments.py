@@ -111,7 +111,7 @@ def serialize_code(core: Core, code: Any, name: str) -> tuple[FunctionInfo, byte
         data, function_id = serialize_function(code)
     info = FunctionInfo(function_id, name)
     if captured and core.runtime.escapes is not None:
-        info.captured_ids = _bundle(core, list(captured))
+        info.captured_ids = core.on_cluster(_bundle, core, list(captured))
     return info, data
 
 

@@ -3,8 +3,7 @@
 Role: shell. The node has no resources and runs no work. It gives the driver an object store, and a port at which the
 cluster reaches it. It ends with the program (`raylet/shutdown.py`), and no other program joins it.
 
-Rejected: a proxy on a head that runs the driver's calls (a second implementation of the API, and all data would pass
-through a head).
+Unlike a client (`ftray/client`), such a driver exchanges its tasks and data directly with all nodes.
 """
 
 from __future__ import annotations

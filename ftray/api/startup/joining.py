@@ -158,9 +158,7 @@ def join(
             runtime_env = submitted.attach(core, runtime_env, default_namespace)
             if checkpoint_dir:
                 submitted.check_checkpoint_dir(checkpoint_dir, session_dir)
-        if not own_node:
-            runtime_env = _with_library_settings(runtime_env)
-        _set_job_environment(core, _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE)))
+        set_job_environment(core, runtime_env, own_node)
     except BaseException:
         leave(core)
         raise
@@ -218,8 +216,11 @@ def _adopt_config(core: Core, config: Config) -> None:
         core.recovery.enable()
 
 
-def _set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None) -> None:
+def set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None, own_node: bool) -> None:
     """Packages the job's runtime environment, and starts to install it unless `eager_install` is off."""
+    if not own_node:
+        runtime_env = _with_library_settings(runtime_env)
+    runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE))
     if not runtime_env:
         return
     from ftray.api.startup.packaging import environment_of

@@ -30,6 +30,7 @@ def honour_in_init(lifecycle: Any) -> None:
         return own(address, **options)
 
     lifecycle.init = init
+    lifecycle.CLIENT_SCHEMES["ray"] = "ftray"
     vars(sys.modules["ftray"]).pop("init", None)
 
 

@@ -2,4 +2,6 @@
 
 from __future__ import annotations
 
-ROUTE_MODULES = ("health", "history", "jobs", "login", "logs", "metrics", "pages", "profiles", "state", "tasks")
+ROUTE_MODULES = (
+    "client", "health", "history", "jobs", "login", "logs", "metrics", "pages", "profiles", "state", "tasks",
+)  # fmt: skip

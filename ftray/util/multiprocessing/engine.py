@@ -307,6 +307,7 @@ class Engine(CallEngine[Effect]):
         value: Any = entry.value if entry is not None else None
         if entry is not None and entry.state is FAILED:
             unreported(reply)
+            value = self.core.objects.runtime_error_of(entry) or value
         self._progress.on_answered(reply)
         if isinstance(request, StopWorker):
             self._on_gone(request.number, None)

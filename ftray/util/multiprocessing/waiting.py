@@ -26,8 +26,9 @@ class PoolArrivals(Arrivals):
         self._looking: set[object] = set()
         """Threads in `wait_until`, which check for arrivals before they wait and when they leave."""
         self._wakeup = Wakeup()
-        with core.runtime.lock:
-            core.runtime.reactor.watch(self._wakeup.fileno(), self._woken)
+        if not core.is_client:  # A client's waiting threads never read.
+            with core.runtime.lock:
+                core.runtime.reactor.watch(self._wakeup.fileno(), self._woken)
 
     def ready(self, object_id: bytes, entry: Any) -> None:
         super().ready(object_id, entry)
@@ -70,7 +71,7 @@ class PoolArrivals(Arrivals):
         with runtime.lock:
             self.wake()
             self.has_ended = True
-            if runtime.closed:
+            if runtime.closed or self.core.is_client:
                 self._wakeup.close()
             else:
                 self._wakeup.set()

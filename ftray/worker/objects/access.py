@@ -85,6 +85,7 @@ class LossHandler(Protocol):
 class ObjectAccess(StoreClient):
     """Implements `put`, `get` and `wait` over the reference table and the store."""
 
+    cache_type: type[ValueCache] = ValueCache
     recovery: LossHandler
     reconstruction: Reconstruction
     uses: Uses
@@ -104,7 +105,7 @@ class ObjectAccess(StoreClient):
     ) -> None:
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
-        self.cache = ValueCache(runtime, peers, callbacks)
+        self.cache = self.cache_type(runtime, peers, callbacks)
         self.waste = WasteHints(runtime, peers)
         self.released = runtime.released
         self.error_reports = ErrorReports(runtime, raylet)
@@ -305,7 +306,11 @@ class ObjectAccess(StoreClient):
         if runtime.inside():
             runtime.check_entry()
         context = runtime.context()
-        object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
+        return self.put_as(context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX, serialized)
+
+    def put_as(self, object_id: bytes, serialized: Serialized) -> bytes:
+        """`put` with a given id."""
+        runtime = self.runtime
         inner = [ref.binary() for ref in serialized.refs] if serialized.refs else None
         if self.sites is not None:
             note_site(self.sites, object_id)
@@ -594,6 +599,11 @@ class ObjectAccess(StoreClient):
         self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True
     ) -> list[Any]:
         """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
+        values = list(map(deserialize, self._read_pointers(pointers, timeout_s, patient)))
+        return values or [self.load_ready(object_id, timeout_s, patient) for object_id, _ in pointers]
+
+    def _read_pointers(self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool) -> list[bytes]:
+        """The packed values of the slices, or none if those have been replaced."""
         rollbacks = self.uses.rollbacks
         slices = [slice_in(data) for _, data in pointers]
         containers = dict[bytes, ObjectRef[Any]]()
@@ -613,22 +623,20 @@ class ObjectAccess(StoreClient):
             """After a rollback the returns may be no slices, and then nothing holds their container."""
             return self.uses.rollbacks != rollbacks and all(x in self.runtime.entries for x, _ in pointers)
 
-        values = self.load_slices(slices, timeout_s, patient, are_replaced)
-        return values or [self.load_ready(object_id, timeout_s, patient) for object_id, _ in pointers]
+        return self._read_slices(slices, timeout_s, patient, are_replaced)
 
     def _keeps_container(self, object_id: bytes, container_id: bytes) -> bool:
         """Whether a return of this owner holds the container. A further reference would prevent its trimming."""
         entry = self.runtime.entries.get(object_id)
         return entry is not None and entry.owner is None and container_id in (entry.contains or ())
 
-    def load_slices(
-        self,
-        slices: list[Slice],
-        timeout_s: float | None = None,
-        patient: bool = True,
-        are_replaced: Callable[[], bool] = lambda: False,
-    ) -> list[Any]:
-        """As `load_stored`. The caller holds the containers. Returns no values if the slices `are_replaced`."""
+    def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
+        """As `load_stored`. The caller holds the containers. Slices have no references."""
+        return list(map(deserialize, self._read_slices(slices, timeout_s, patient, lambda: False)))
+
+    def _read_slices(
+        self, slices: list[Slice], timeout_s: float | None, patient: bool, are_replaced: Callable[[], bool]
+    ) -> list[bytes]:
         from ftray.worker.objects.slices import SliceRead  # few processes need it
 
         read = SliceRead(self, self._raylet, slices)
@@ -644,7 +652,24 @@ class ObjectAccess(StoreClient):
         found = None
         while found is None:
             found = self._with_recovery(attempt, timeout_s, patient)
-        return list(map(deserialize, found))  # they have no references
+        return found
+
+    def read_packed(self, ref: Any) -> bytes | memoryview | Entry:
+        """Like `get`, but returns the value without deserialising it, or the entry of a failed object."""
+        object_id = ref._id
+        while (failed := self.wait_ready((ref,), None)) is None:
+            with self.runtime.lock:
+                rollbacks = self.uses.rollbacks
+                entry = self.runtime.entries[object_id]
+                data = entry.value if entry.state is INLINE else None
+            found: Sequence[bytes | memoryview] | None
+            if data is None:
+                found = self._with_recovery(lambda left_s: self.views_of([object_id]), None, True)
+            else:
+                found = self._read_pointers([(object_id, data)], None, True) if is_pointer(data) else [data]
+            if found and self.mark_seen([object_id], rollbacks):
+                return found[0]
+        return failed
 
     def load(self, object_id: bytes, data: Any) -> Any:
         """Deserialises an inline value. Not under the lock."""
@@ -773,6 +798,11 @@ class ObjectAccess(StoreClient):
         """`gather` and task groups give up on all results when one fails, as `get` does. A timeout reads no error."""
         if self._await_failed_s >= submitted_s:
             self.dismiss_errors((ref,))
+
+    def runtime_error_of(self, entry: Entry) -> object:
+        """The error with which the owner itself has failed an object, as for a death, or else None. That does not count
+        as reading it. Not under the lock."""
+        return entry.value if isinstance(entry.value, BaseException) else None
 
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""

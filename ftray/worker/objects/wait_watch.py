@@ -196,17 +196,20 @@ class WaitWatch:
         self._ration_s = ration_s
         return True
 
+    def _remember(self, own_reasons: dict[bytes, str], texts: Iterable[str], asked_s: float) -> None:
+        for (object_id, own_reason), text in zip(own_reasons.items(), texts):
+            self._explanations.pop(object_id, None)
+            if text:
+                self._explanations[object_id] = _Explanation(own_reason, asked_s, text)
+        while len(self._explanations) > EXPLANATIONS_MAX:
+            del self._explanations[next(iter(self._explanations))]
+
     def _ask(self, object_ids: Iterable[bytes], left_s: float, now_s: float) -> None:
         pending = islice(filter(self._runtime.states.is_pending, object_ids), OBJECTS_SHOWN)
         own_reasons = {object_id: self._describe(object_id) for object_id in pending}
 
         def on_reply(reply: WaitsExplained | None, payload: bytes) -> None:
-            for (object_id, own_reason), lines in zip(own_reasons.items(), reply.explanations if reply else ()):
-                self._explanations.pop(object_id, None)
-                if lines:
-                    self._explanations[object_id] = _Explanation(own_reason, now_s, "\n    ".join(lines))
-            while len(self._explanations) > EXPLANATIONS_MAX:
-                del self._explanations[next(iter(self._explanations))]
+            self._remember(own_reasons, map("\n    ".join, reply.explanations if reply else ()), now_s)
 
         if own_reasons and left_s > 0:
             producers = tuple(map(self.producer_of, own_reasons))

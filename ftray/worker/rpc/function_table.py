@@ -182,8 +182,11 @@ class FunctionTable:
                 f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it "
                 "captures a large object. Put that with ftray.put(), and pass the reference as an argument"
             )
+        self._store(function, data, droppable)
+
+    def _store(self, function: FunctionInfo, data: bytes, droppable: bool) -> None:
         if droppable:
-            with runtime.lock:
+            with self._runtime.lock:
                 function.export = self.held.add(function.function_id, len(data))
         self.publish(function.function_id, function.name, data, holds=function.export is not None)
 

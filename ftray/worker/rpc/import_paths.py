@@ -57,6 +57,8 @@ class Stamp(msgspec.Struct, array_like=True):
 class _State:
     at_init: tuple[str, ...] = ()
     """In a driver: the path sent to the node."""
+    of_client: tuple[str, ...] | None = None
+    """In a client's proxy: the path that it presents in place of its own."""
     finder: JobFinder | None = None
 
 
@@ -65,6 +67,8 @@ _state = system.process_local(_State)
 
 def present() -> tuple[str, ...]:
     """This process's import path, in sendable form. Installed packages reach workers only through `runtime_env`."""
+    if _state.of_client is not None:
+        return _state.of_client
     entries = system.import_path()
     paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
     return tuple(encode_path(path) for path in paths if path and not INSTALLED_FOLDER.search(path))
@@ -82,6 +86,16 @@ def _cwd() -> str:
         return system.getcwd()
     except FileNotFoundError:  # it has been removed
         return ""
+
+
+def current_folder() -> str:
+    """The working directory in sendable form; empty if it has been removed."""
+    return encode_path(_cwd())
+
+
+def stand_for(client: tuple[str, ...]) -> None:
+    """Makes this driver present a client's import path."""
+    _state.of_client = client
 
 
 def first() -> tuple[str, ...]:

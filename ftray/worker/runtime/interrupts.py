@@ -62,7 +62,7 @@ RUNTIME_MODULES = (
     "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.tasks.", "ftray.lineage.", "ftray.durable.",
     "ftray.succession.", "ftray.memory.", "ftray.gcs.", "ftray.serialization.", "ftray.util.arrivals",
     "ftray.util.call_engine", "ftray.util.multiprocessing.engine", "ftray.util.multiprocessing.waiting",
-    "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators",
+    "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators", "ftray.client.program.",
 )  # fmt: skip
 """Prefixes of the modules in which the main thread may be in the middle of a table update, or hold a count for a
 reference that it has yet to build."""

@@ -31,6 +31,12 @@ from ftray.worker.submission.task_submitter import TaskSubmitter
 _AT_WORKERS = (SENT, RACING)
 
 
+def forced_call_error(name: str) -> ValueError:
+    return ValueError(
+        f"force=True is not supported for actor calls ({name}): it would kill the actor. Use force=False, or ftray.kill"
+    )
+
+
 class TaskCanceller:
     def __init__(
         self,
@@ -65,6 +71,9 @@ class TaskCanceller:
             raise ValueError("the object was created by ftray.put: there is no task to cancel")
         if object_id[TASK_ID_BYTES:] == RETURN_INDEX[0] and object_id[:TASK_ID_BYTES] in self._actors.calls:
             raise TypeError("the creation of an actor cannot be cancelled: use ftray.kill")
+        self._cancel_producer(object_id, force, recursive)
+
+    def _cancel_producer(self, object_id: bytes, force: bool, recursive: bool) -> None:
         entry = self._runtime.entries.get(object_id)
         if entry is not None:
             self._tasks.unread.on_read(entry)  # The program has given up the result, even if it has failed by now.
@@ -87,10 +96,7 @@ class TaskCanceller:
         if task is None:
             return
         if force and task.actor is not None:
-            raise ValueError(
-                f"force=True is not supported for actor calls ({task.function.name}): it would kill the actor. "
-                "Use force=False, or ftray.kill"
-            )
+            raise forced_call_error(task.function.name)
         self._cancel(task, force, recursive)
         self._submitter.dispatch()
 

@@ -243,7 +243,8 @@ def test_calls_for_one_worker_do_not_overtake_those_behind_one_that_waits() -> N
 def test_one_worker_gets_short_calls_ahead_but_none_behind_a_first_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ftray.util.executor_engine.Target.cost_us", lambda self: 20)  # whatever the machine's load
+    # The cost is fixed, whatever the load of the machine.
+    monkeypatch.setattr("ftray.util.executor_engine.Target.cost_us", lambda self, round_trip_us: 20)
 
     def step(folder: Path | None) -> None:
         if folder is not None:

@@ -95,6 +95,7 @@ LEAVES = (
 )  # fmt: skip
 SYSTEM = "ftray.system"
 PORTABILITY = "ftray.portability"
+CLIENT_TRANSPORT = "ftray.client.transport"
 ATOMIC_FILES = "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
@@ -132,11 +133,15 @@ RAYLET_LAYERS = (
     "ftray.succession.node",
     "ftray.raylet.autoscaling",
     "ftray.raylet.admin",
+    "ftray.client.node",
     "ftray.raylet",
 )
-FEATURES = ("ftray.durable", "ftray.succession", "ftray.memory")
+FEATURES = ("ftray.durable", "ftray.succession", "ftray.memory", "ftray.client")
 """Packages whose parts lie in different layers."""
-API_GROUPS = ("ftray.api.calls", "ftray.api.cluster", "ftray.api.display", "ftray.api.startup", "ftray.checkpoints.api")
+API_GROUPS = (
+    "ftray.api.calls", "ftray.api.cluster", "ftray.api.display", "ftray.api.startup", "ftray.checkpoints.api",
+    "ftray.client.program",
+)  # fmt: skip
 """Packages that group the modules of one layer by subject."""
 OWNER_LOGIC = (
     *LEAVES,
@@ -226,7 +231,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.durable.replication": (*LEAVES, "ftray.gcs", "ftray.wire"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
-    **layered(RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler", "ftray.memory.usage")),
+    **layered(RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler", "ftray.memory.usage", CLIENT_TRANSPORT)),
     **layered(WORKER_LAYERS, (*CORE, "ftray.serialization", "ftray.durable.pickling")),
     "ftray.checkpoints": (*CORE, "ftray.serialization", "ftray.worker", "ftray.session.dir_lock"),
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
@@ -234,7 +239,10 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.autoscaler": (*CORE, "ftray.session", "ftray.slurm"),
     "ftray.ssh": ("ftray", *CORE, "ftray.session", "ftray.autoscaler", "ftray.admin"),
     "ftray.autoscaler.sdk": ("ftray.api",),
-    "ftray.api": BELOW_API,
+    "ftray.api": (*BELOW_API, "ftray.client.program"),
+    CLIENT_TRANSPORT: (*CORE, "ftray.session"),
+    "ftray.client.program": ("ftray.api", CLIENT_TRANSPORT, *BELOW_API),
+    "ftray.client.proxy": ("ftray.api", CLIENT_TRANSPORT, *BELOW_API),
     "ftray.checkpoints.api": ("ftray.api", *BELOW_API),
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.dag": ("ftray.api",),
@@ -243,7 +251,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.job_submission": ("ftray.jobs",),
     "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", "ftray.job_submission", *BELOW_API),
     "ftray.compat.ray_only.scripts": ("ftray.cli",),
-    "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin", "ftray.jobs"),
+    "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin", "ftray.jobs", CLIENT_TRANSPORT),
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,
     "ftray.perf": EVERYTHING,
@@ -419,7 +427,7 @@ def layer_of(module: str) -> str:
     if ROOT / "chaos" in MODULES[module].parents:
         return "chaos"
     layer = package_of(module) or module
-    return "ftray.api" if layer == "ftray.checkpoints.api" else layer
+    return "ftray.api" if layer in API_GROUPS else layer
 
 
 @cache

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from ftray.client.transport import stream
 from ftray.durable.log import call_states
 from ftray.durable.replication import reader, writer
 from ftray.ownership import objects
@@ -30,6 +31,7 @@ def by_state(operations):
 
 
 PAGES = {
+    "internals/client.md": [stream.TRANSITIONS],
     "internals/durability.md": [call_states.TRANSITIONS, writer.TRANSITIONS, reader.TRANSITIONS],
     "internals/objects.md": [by_state(objects.TRANSITIONS)],
     "internals/preloading.md": [planner.TRANSITIONS],

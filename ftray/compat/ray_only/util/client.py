@@ -1,4 +1,4 @@
-"""Ray Client, as far as libraries ask whether it is in use. It never is: an ftray driver joins a cluster itself."""
+"""Ray Client, as far as libraries ask whether it is in use. It never is: ftray's client has a driver's API."""
 
 from __future__ import annotations
 

@@ -1,0 +1,73 @@
+"""The process of one client's proxy. Its node starts it with a lifeline as standard input (`node/gateway.py`).
+
+Role: shell. The main thread joins the cluster, waits for a reason to end, and leaves as any driver does. The cluster
+then frees what the job has held. Other threads move the stream, handle the client's messages and greet connections, so
+that a request which waits for the store delays neither the heartbeats nor the end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import socket
+import sys
+
+import msgspec
+
+from ftray import system
+from ftray.api.importing import load
+from ftray.api.lifecycle import REGISTER_TIMEOUT_S
+from ftray.client.proxy.connection import ClientConnection
+from ftray.client.transport.admission import REQUEST_BYTES_MAX, ProxyStart
+from ftray.exceptions import ClientDisconnectedError, FtrayError
+from ftray.wire.paths import received
+
+
+def main() -> None:
+    system.set_process_name("ftray:proxy")
+    lifeline = socket.socket(fileno=0)
+    start = msgspec.msgpack.decode(lifeline.recv(2 * REQUEST_BYTES_MAX), type=ProxyStart)
+    if start.program.grace_ms is not None:
+        start.config = msgspec.structs.replace(start.config, client_grace_ms=start.program.grace_ms)
+    connection = ClientConnection(lifeline, start)
+    signal.signal(signal.SIGTERM, lambda signum, frame: connection.end("its job was stopped"))
+    load("ftray.api.startup.joining", "ftray.client.proxy.requests")  # The client is greeted meanwhile.
+    gc.freeze()
+    _serve(connection, start)
+    os._exit(0)  # Other threads may still wait for objects.
+
+
+def _serve(connection: ClientConnection, start: ProxyStart) -> None:
+    from ftray.api.startup import joining
+    from ftray.client.proxy.output import OutputForwarder
+    from ftray.client.proxy.requests import LEFT, Requests
+    from ftray.client.transport.messages import Opened
+    from ftray.serialization.errors import error_payload
+    from ftray.worker.rpc import import_paths
+
+    program = start.program
+    sys.argv = [program.command]
+    os.environ.pop("FTRAY_JOB", None)
+    import_paths.stand_for(program.import_paths)
+    with contextlib.suppress(OSError, ValueError):  # Few clients share their files with the cluster.
+        os.chdir(received(program.cwd))
+    output = OutputForwarder(connection)
+    node = {**start.node, "token": start.token.hex()}
+    try:
+        core, _ = joining.join(node, program.namespace, program.log_to_driver, REGISTER_TIMEOUT_S)
+    except FtrayError as error:
+        connection.close(f"its proxy could not join the cluster: {error}", error_payload(error))
+        return
+    runtime = core.runtime
+    if program.log_to_driver:
+        core.raylet.log_sink = output.on_lines
+    requests = Requests(core, connection)
+    opened = Opened(runtime.worker_id, runtime.endpoint, runtime.job_id, runtime.namespace, start.config, start.node)
+    connection.send(opened)
+    connection.serve(requests.handle)
+    reason = connection.wait_for_end(lambda: runtime.close_reason)
+    joining.leave(core, node_ends=False, failure=None if reason == LEFT else ClientDisconnectedError(reason))
+    output.flush()
+    connection.close(reason)
