@@ -21,6 +21,8 @@ RUN python -m compileall -q -x '/(test|tests|site-packages)/' "$(python -c 'impo
 COPY --from=build /opt/ftray /opt/ftray
 # Only /tmp is writable in the chart's pods.
 ENV PATH=/opt/ftray/bin:$PATH HOME=/tmp PYTHONUNBUFFERED=1
+# GKE mounts the GPU driver's libraries and programs here, and does not tell the loader.
+ENV PATH=$PATH:/usr/local/nvidia/bin LD_LIBRARY_PATH=/usr/local/nvidia/lib64
 WORKDIR /tmp
 USER 10001:10001
 EXPOSE 6380 8265

@@ -22,6 +22,14 @@ GPUS_MAX = 4_096
 NVIDIA_DEVICE = re.compile(r"nvidia\d+")
 WSL_NVML = "usr/lib/wsl/lib/libnvidia-ml.so.1"
 CONTAINER_FILES = (".dockerenv", "run/.containerenv", ".singularity.d")
+KFD_NODES = "sys/class/kfd/kfd/topology/nodes"
+NVIDIA_ALIASES = {r"\bA100\b.*\b40GB": "A100-40G", r"\bA100\b.*\b80GB": "A100-80G", r"\bRTX PRO 6000\b": "RTX-PRO-6000"}
+"""By a pattern of the driver's name for the device."""
+AMD_INSTINCT_MODELS = {
+    0x738C: "MI100", 0x7408: "MI250X", 0x740C: "MI250X-MI250", 0x740F: "MI210", 0x74A0: "MI300A", 0x74A1: "MI300X-OAM",
+    0x74A2: "MI308X", 0x74A5: "MI325X-OAM", 0x74A9: "MI300X-HF", 0x75A0: "MI350X-OAM", 0x75A3: "MI355X-OAM",
+}  # fmt: skip
+"""By PCI device id."""
 
 
 class Gpus(NamedTuple):
@@ -33,6 +41,8 @@ class Gpus(NamedTuple):
     """The environment variable that listed them at node start, if any."""
     model: str = ""
     """The `accelerator_type` name, such as 'A100'. Empty if the driver reports none."""
+    alias: str = ""
+    """A second name that `ftray.util.accelerators` has for this device, such as 'A100-80G'."""
 
     def shown(self, numbers: Iterable[int]) -> tuple[dict[str, str], tuple[int | str, ...]]:
         """The variables for a worker with these devices, and the ids that its code sees: numbers, or the node's own
@@ -52,7 +62,13 @@ def find_gpus(environ: Mapping[str, str], num_gpus: float | None = None, root: s
     if num_gpus is not None and num_gpus > GPUS_MAX:
         raise ValueError(f"num_gpus={num_gpus:g}: a node has {GPUS_MAX:,} GPUs at most")
     gpus = _found(environ, num_gpus, Path(root))
-    return gpus._replace(model=_nvidia_model(Path(root))) if gpus.ids and not gpus.amd else gpus
+    if not gpus.ids:
+        return gpus
+    if gpus.amd:
+        return gpus._replace(model=_amd_model(Path(root)))
+    name = _nvidia_name(Path(root))
+    alias = next((each for pattern, each in NVIDIA_ALIASES.items() if re.search(pattern, name, re.IGNORECASE)), "")
+    return gpus._replace(model=model_of(name), alias=alias)
 
 
 def _found(environ: Mapping[str, str], num_gpus: float | None, root: Path) -> Gpus:
@@ -115,12 +131,12 @@ def _nvidia_in_wsl(root: Path) -> int:
     return count.value
 
 
-def _nvidia_model(root: Path) -> str:
-    """The first device's model; a machine's devices are assumed equal."""
+def _nvidia_name(root: Path) -> str:
+    """The driver's name for the first device; a machine's devices are assumed equal."""
     for text in _descriptions(root / "proc/driver/nvidia/gpus", "information"):
         found = re.search(r"^Model:\s*(.+?)\s*$", text, re.MULTILINE)
         if found is not None:
-            return model_of(found[1])
+            return found[1]
     return ""
 
 
@@ -134,8 +150,16 @@ def model_of(name: str) -> str:
 
 def _amd(root: Path) -> int:
     """Counts the GPU nodes in the driver's topology; the others are CPUs."""
-    texts = _descriptions(root / "sys/class/kfd/kfd/topology/nodes", "properties")
+    texts = _descriptions(root / KFD_NODES, "properties")
     return sum(bool(re.search(r"^simd_count [1-9]", text, re.MULTILINE)) for text in texts)
+
+
+def _amd_model(root: Path) -> str:
+    for text in _descriptions(root / KFD_NODES, "properties"):
+        found = re.search(r"^device_id (\d{1,10})$", text, re.MULTILINE)
+        if found is not None and (model := AMD_INSTINCT_MODELS.get(int(found[1]))):
+            return f"AMD-Instinct-{model}"
+    return ""
 
 
 def _descriptions(folder: Path, file: str) -> Iterator[str]:

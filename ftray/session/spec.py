@@ -252,8 +252,9 @@ def resources_of(spec: NodeSpec, gpus: Gpus = NO_GPUS) -> dict[str, float]:
     try:
         num_gpus = spec.num_gpus if spec.num_gpus is not None else len(gpus.ids) or None
         resources = dict(spec.resources or {})
-        if num_gpus and gpus.model:
-            resources.setdefault(f"accelerator_type:{gpus.model}", 1)
+        for name in (gpus.model, gpus.alias):
+            if num_gpus and name:
+                resources.setdefault(f"accelerator_type:{name}", 1)
         return parse_resources(cpus, num_gpus, memory, resources)
     except (TypeError, ValueError) as error:
         raise SpecError(f"invalid node resources: {error}") from None

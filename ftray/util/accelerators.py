@@ -1,5 +1,5 @@
-"""Ray's accelerator names for `accelerator_type`. A node detects NVIDIA models itself. Declare others when starting the
-node: `resources={"accelerator_type:TPU-V4": 1}`."""
+"""Ray's accelerator names for `accelerator_type`. A node detects NVIDIA and AMD Instinct models itself. Declare others
+when starting the node: `resources={"accelerator_type:TPU-V4": 1}`."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ tls:
   # A Secret with ca.crt, tls.crt and tls.key. It turns TLS on between all pods and for HTTP.
   existingSecret: ""
 
-# How long a terminating pod may take to move its work and objects away.
+# How long a terminating pod may take to move its work and objects away. On spot machines it is cut to the cloud's notice.
 drainSeconds: 50
 
 # Environment variables of all pods, in the form of a container's `env`.
@@ -37,6 +37,8 @@ heads:
     keep: true
   # "required" leaves a head pending unless it has a machine without another head.
   antiAffinity: preferred
+  # Heads stay off machines that their cloud labels as spot. Set this in a cluster that has no others.
+  allowSpot: false
   dashboardHost: 0.0.0.0  # "::" in an IPv6 cluster
   nodeSelector: {}
   tolerations: []

@@ -17,10 +17,11 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
+from ftray.autoscaler.providers.kubernetes_markets import at, labels_of, notice_s
 from ftray.autoscaler.spec import FilePath, NodeType
 from ftray.memory.logic.victims import HEAP_SHARE, MIB, STORE_SHARE
 from ftray.user_input.sizes import parse_size
-from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT, ZONE_LABEL, market_of
+from ftray.wire.domains import MACHINE_LABEL, SPOT, market_of
 
 CLUSTER_LABEL = "ftray.io/cluster"
 CLUSTER_ID_LABEL = "ftray.io/cluster-id"
@@ -43,11 +44,11 @@ files."""
 DISK_FREE_PERCENT = 16
 """The share of the disk that a node keeps free. By default the kubelet evicts pods below 10 % of free disk, or 15 % if
 the images are on the same one."""
-MARKET_KEYS = (
-    "karpenter.sh/capacity-type", "eks.amazonaws.com/capacityType", "cloud.google.com/gke-provisioning",
-    "kubernetes.azure.com/scalesetpriority",
-)  # fmt: skip
-SPOT_FLAGS = ("cloud.google.com/gke-spot", "cloud.google.com/gke-preemptible")
+NOTICE_SPARE_S = 3
+"""The part of a spot machine's notice that is left after the drain."""
+NO_CONSOLIDATION = {"cluster-autoscaler.kubernetes.io/safe-to-evict": "false", "karpenter.sh/do-not-disrupt": "true"}
+"""These keep the Cluster Autoscaler and Karpenter from evicting a pod to save its machine. Our own autoscaler knows
+which pods are idle, and deletes them."""
 OOM_ADVICE = ": its work outgrew the pod's memory; raise the node type's memory, or have tasks request theirs"
 
 Json = dict[str, Any]
@@ -156,7 +157,7 @@ def pod_name(access: ClusterAccess, launch_id: str) -> str:
 
 
 def cluster_labels(access: ClusterAccess) -> dict[str, str]:
-    """The name is among them because clusters that share a token also share an id."""
+    """The name is among them because clusters that began with the same token also share an id."""
     return {CLUSTER_LABEL: _dns_label(access.name), CLUSTER_ID_LABEL: access.cluster_id[:NAME_LENGTH_MAX]}
 
 
@@ -192,13 +193,14 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
             },
         ],
         "resources": _resources(launch.node_type, own.gpu_resource),
-        "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],
+        "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}, {"name": "shm", "mountPath": "/dev/shm"}],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
     spec: Json = {
         "containers": [container],
-        "volumes": [{"name": "tmp", "emptyDir": {}}],
+        # A container's own /dev/shm has 64 MiB, which is too little for PyTorch's data loaders and for NCCL.
+        "volumes": [{"name": "tmp", "emptyDir": {}}, {"name": "shm", "emptyDir": {"medium": "Memory"}}],
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,  # A Service named ftray would set variables that start with FTRAY_.
         "terminationGracePeriodSeconds": options.termination_grace_s,
@@ -227,34 +229,17 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
     # The autoscaler depends on these, so no template changes them.
     fixed = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"restartPolicy": "Never"}}
     pod: Json = functools.reduce(merge, (*options.templates, *own.templates, fixed), {"spec": spec})
-    _tell_node(pod["spec"])
-    # Without this, the Cluster Autoscaler keeps the machine of a pod with an emptyDir.
-    pod["metadata"] = merge(
-        {"annotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}}, pod["metadata"]
-    )
+    is_spot = market_of(labels_of(pod["spec"]) | launch.node_type.labels) == SPOT
+    _tell_node(pod["spec"], is_spot)
+    pod["metadata"] = merge({"annotations": dict(NO_CONSOLIDATION)}, pod["metadata"])
     return pod
 
 
-def _at(value: Any, *keys: str) -> Any:
-    """Looks up a nested key. Returns None where a template has put something other than a table."""
-    for key in keys:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
-
-
 def implied_labels(options: Options, node_type: NodeType) -> dict[str, str]:
-    """The market type and zone that a pod's selector and tolerations imply. A pod that tolerates spot may be there."""
+    """The market type and zone that a pod's placement implies."""
     own = msgspec.convert(node_type.options, NodeOptions)
     base = {"spec": _placement(options, own)}
-    spec = functools.reduce(merge, (*options.templates, *own.templates), base)["spec"]
-    selected = functools.partial(_at, spec, "nodeSelector")
-    tolerations = spec["tolerations"] if isinstance(spec["tolerations"], list) else []
-    tolerated = {str(_at(each, "key")): _at(each, "value") for each in tolerations}
-    markets = [market_of({MARKET_LABEL: str(selected(key))}) for key in MARKET_KEYS]
-    markets += [SPOT for key in SPOT_FLAGS if selected(key) == "true" or key in tolerated]
-    markets += [SPOT for key in MARKET_KEYS if key in tolerated and str(tolerated[key] or SPOT).lower() == SPOT]
-    labels = {MARKET_LABEL: next(filter(None, markets), ""), ZONE_LABEL: selected("topology.kubernetes.io/zone")}
-    return {key: str(value) for key, value in labels.items() if value}
+    return labels_of(functools.reduce(merge, (*options.templates, *own.templates), base)["spec"])
 
 
 def _placement(options: Options, own: NodeOptions) -> Json:
@@ -264,7 +249,7 @@ def _placement(options: Options, own: NodeOptions) -> Json:
     }
 
 
-def _tell_node(spec: Json) -> None:
+def _tell_node(spec: Json, is_spot: bool) -> None:
     """Gives the node its machine, and the limits of the merged pod. A template's own variables win."""
     container = next(each for each in spec["containers"] if each["name"] == CONTAINER)
     machine = {MACHINE_LABEL: "$(NODE_NAME)"}
@@ -274,12 +259,15 @@ def _tell_node(spec: Json) -> None:
     ]
     settings: dict[str, float] = {}
     if isinstance(grace_s := spec["terminationGracePeriodSeconds"], int):
-        settings["FTRAY_STOP_DRAIN_MS"] = max(grace_s - EXIT_S, grace_s / 2) * 1_000
+        drain_s = max(grace_s - EXIT_S, grace_s / 2)
+        if is_spot:  # The cloud does not wait for the grace period.
+            drain_s = min(drain_s, notice_s(spec) - NOTICE_SPARE_S)
+        settings["FTRAY_STOP_DRAIN_MS"] = drain_s * 1_000
     volumes = spec["volumes"] if isinstance(spec["volumes"], list) else []
-    scratch = next((_at(each, "emptyDir") for each in volumes if _at(each, "name") == "tmp"), None)
+    scratch = next((at(each, "emptyDir") for each in volumes if at(each, "name") == "tmp"), None)
     if scratch is not None:
         settings["FTRAY_SPILL_FREE_PERCENT"] = DISK_FREE_PERCENT
-        sizes = _at(scratch, "sizeLimit"), _at(container, "resources", "limits", "ephemeral-storage")
+        sizes = at(scratch, "sizeLimit"), at(container, "resources", "limits", "ephemeral-storage")
         if limits := list(filter(None, map(_bytes_of, sizes))):
             settings["FTRAY_SPILL_BYTES_MAX"] = min(limits) * SPILL_SHARE
     variables = [{"name": name, "value": str(int(value))} for name, value in settings.items()]

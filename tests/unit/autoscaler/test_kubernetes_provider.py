@@ -13,6 +13,7 @@ from ftray.autoscaler.cluster_file import parse_cluster_file
 from ftray.autoscaler.planner import Bin, Need
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, MachineState, ProviderError
 from ftray.autoscaler.providers.kubernetes import ApiError, Options, create
+from ftray.autoscaler.providers.kubernetes_markets import labels_of
 from ftray.autoscaler.providers.kubernetes_pods import LAUNCH_LABEL, machine_of, manifest
 from ftray.autoscaler.spec import NodeType
 from ftray.config import Config, own_settings
@@ -70,8 +71,9 @@ def test_a_template_replaces_a_variables_source_and_adds_mounts() -> None:
     container = {"name": "ftray", "env": [{"name": "POD_IP", "value": "::"}], "volumeMounts": mounts}
     volume = {"name": "tmp", "hostPath": {"path": "/scratch"}}
     spec = pod(pod_template={"spec": {"containers": [container], "volumes": [volume]}})["spec"]
-    assert spec["volumes"] == [volume] and {"name": "POD_IP", "value": "::"} in spec["containers"][0]["env"]
-    assert [each["mountPath"] for each in spec["containers"][0]["volumeMounts"]] == ["/tmp", "/a", "/b"]
+    assert spec["volumes"] == [volume, {"name": "shm", "emptyDir": {"medium": "Memory"}}]
+    assert {"name": "POD_IP", "value": "::"} in spec["containers"][0]["env"]
+    assert [each["mountPath"] for each in spec["containers"][0]["volumeMounts"]] == ["/tmp", "/dev/shm", "/a", "/b"]
 
 
 @pytest.mark.parametrize("template", [{"containers": []}, {"spec": 1}, {"spec": {"containers": [{"image": "x"}]}}])
@@ -142,11 +144,48 @@ def test_the_planner_sees_the_labels_that_a_pods_placement_implies(settings: str
     assert planned.room(on_spot, planned.total, 1) == (labels.get(MARKET_LABEL) == SPOT)
 
 
-def test_kubernetes_may_evict_a_pod_for_maintenance() -> None:
+def test_kubernetes_may_evict_a_pod_for_maintenance_but_not_to_save_its_machine() -> None:
     launch = Launch(launch_id=LAUNCH_ID, node_type=NodeType(name="t", resources={}), arguments=())
     metadata = manifest(options(owner_config_map="owner"), ACCESS, launch, "uid")["metadata"]
     assert metadata["ownerReferences"][0]["controller"]
-    assert metadata["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
+    protected = {"cluster-autoscaler.kubernetes.io/safe-to-evict": "false", "karpenter.sh/do-not-disrupt": "true"}
+    assert metadata["annotations"] == protected
+    own = {"karpenter.sh/do-not-disrupt": "false"}
+    assert pod(pod_template={"metadata": {"annotations": own}})["metadata"]["annotations"] == protected | own
+
+
+def term(key: str, operator: str, *values: str) -> dict[str, Any]:
+    return {"matchExpressions": [{"key": key, "operator": operator, "values": list(values)}]}
+
+
+KARPENTER = "karpenter.sh/capacity-type"
+ZONE = "topology.kubernetes.io/zone"
+
+
+@pytest.mark.parametrize(
+    ("required", "preferred", "labels", "drain_s"),
+    [
+        ([term("cloud.google.com/gke-spot", "In", "true")], [], {MARKET_LABEL: SPOT}, 12),
+        ([term("cloud.google.com/gke-preemptible", "Exists")], [], {MARKET_LABEL: SPOT}, 12),
+        ([], [term("kubernetes.azure.com/scalesetpriority", "In", "spot")], {MARKET_LABEL: SPOT}, 27),
+        ([term("eks.amazonaws.com/capacityType", "NotIn", "ON_DEMAND")], [], {MARKET_LABEL: SPOT}, 50),
+        ([term(KARPENTER, "In", "on-demand", "spot")], [], {MARKET_LABEL: SPOT}, 27),
+        ([term(KARPENTER, "In", "on-demand")], [term(KARPENTER, "In", "spot")], {MARKET_LABEL: "on-demand"}, 50),
+        ([term(KARPENTER, "In", "on-demand"), term(ZONE, "In", "a")], [], {}, 50),
+        ([term(KARPENTER, "NotIn", "spot")], [term(KARPENTER, "In", "on-demand")], {}, 50),
+        ([term(ZONE, "In", "a")], [], {ZONE_LABEL: "a"}, 50),
+        ([term(ZONE, "In", "a", "b")], [], {}, 50),
+        ([1, {"matchExpressions": [2, {"key": [], "operator": "In", "values": 3}]}], [4], {}, 50),
+    ],
+)
+def test_affinity_gives_labels_and_a_drain_within_the_notice(required, preferred, labels, drain_s) -> None:
+    affinity = {
+        "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": required},
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": each} for each in preferred],
+    }
+    made = pod(pod_template={"spec": {"affinity": {"nodeAffinity": affinity}}})
+    assert labels_of(made["spec"]) == labels
+    assert settings_of(made)["stop_drain_ms"] == drain_s * 1_000
 
 
 def test_a_pod_is_queued_only_until_it_has_a_machine() -> None:

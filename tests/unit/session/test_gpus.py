@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from ftray.scheduling.devices import visible
-from ftray.session.gpus import GPUS_MAX, WSL_NVML, Gpus, find_gpus
+from ftray.session.gpus import AMD_INSTINCT_MODELS, GPUS_MAX, WSL_NVML, Gpus, find_gpus
 from ftray.session.spec import NodeSpec, SpecError, gpus_of, resources_of
+from ftray.util import accelerators
 
 NVIDIA = ("dev/nvidia0", "dev/nvidia1", "dev/nvidia2", "dev/nvidia3", "dev/nvidiactl", "dev/nvidia-uvm", "dev/null")
 BUS = ("proc/driver/nvidia/gpus/0000:01:00.0/information", "proc/driver/nvidia/gpus/0000:02:00.0/information")
@@ -109,3 +110,37 @@ def test_what_a_worker_is_shown() -> None:
     assert Gpus(("2", "GPU-77"), False, "CUDA_VISIBLE_DEVICES").shown((0, 1))[1] == ("2", "GPU-77")
     assert visible(["1", "2"], amd=True) == {"CUDA_VISIBLE_DEVICES": "1,2", "HIP_VISIBLE_DEVICES": "1,2"}
     assert set(visible([], amd=True).items()) >= {("ROCR_VISIBLE_DEVICES", ""), ("HIP_VISIBLE_DEVICES", "")}
+
+
+def detected_types(root: str) -> set[str]:
+    resources = resources_of(NodeSpec(num_cpus=1), find_gpus({}, root=root))
+    return {name.partition(":")[2] for name in resources if name.startswith("accelerator_type:")}
+
+
+def constants(prefix: str) -> set[str]:
+    return {value for name, value in vars(accelerators).items() if name.startswith(prefix)}
+
+
+def test_every_nvidia_constant_is_detected(tmp_path: Path) -> None:
+    root = machine(tmp_path, *NVIDIA, *BUS)
+    found = {}
+    for name in (
+        "Tesla V100-PCIE-32GB", "Tesla P100-PCIE-16GB", "Tesla T4", "Tesla P4", "Tesla K80", "NVIDIA A10G", "NVIDIA L4",
+        "NVIDIA L40S", "NVIDIA A100-SXM4-40GB", "NVIDIA A100 80GB PCIe", "NVIDIA H100 80GB HBM3", "NVIDIA H20",
+        "NVIDIA H200 NVL", "NVIDIA B200", "NVIDIA B300 SXM6 AC", "NVIDIA GB200", "NVIDIA GB300",
+        "NVIDIA RTX PRO 6000 Blackwell Server Edition",
+    ):  # fmt: skip
+        (tmp_path / BUS[0]).write_text(f"Model: \t\t {name}\n")
+        found[name] = detected_types(root)
+    assert constants("NVIDIA") <= set().union(*found.values())
+    assert found["NVIDIA A100 80GB PCIe"] == {"A100", "A100-80G"}
+    assert found["NVIDIA H100 80GB HBM3"] == {"H100"}
+
+
+def test_every_amd_instinct_constant_is_detected(tmp_path: Path) -> None:
+    root = machine(tmp_path, simd_counts=(0, 4))
+    found = set()
+    for device_id in (*AMD_INSTINCT_MODELS, 1):
+        (tmp_path / TOPOLOGY / "1/properties").write_text(f"simd_count 4\nvendor_id 4098\ndevice_id {device_id}\n")
+        found |= detected_types(root)
+    assert found == constants("AMD_INSTINCT")

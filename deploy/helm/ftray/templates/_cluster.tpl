@@ -9,12 +9,12 @@ spec:
   securityContext: {{ toJson .Values.podSecurityContext }}
   containers:
     - name: ftray
-      env:
-        - name: FTRAY_STOP_DRAIN_MS
-          value: {{ mul .Values.drainSeconds 1000 | quote }}
-        {{- range .Values.env }}
-        - {{ toJson . }}
-        {{- end }}
+      {{- /* The provider derives the drain from the grace period and a spot machine's notice, but not one this short. */}}
+      {{- $env := .Values.env | default list }}
+      {{- if lt (int .Values.drainSeconds) 10 }}
+      {{- $env = prepend $env (dict "name" "FTRAY_STOP_DRAIN_MS" "value" (mul .Values.drainSeconds 1000 | toString)) }}
+      {{- end }}
+      env: {{ toJson $env }}
       securityContext: {{ toJson .Values.securityContext }}
 {{- end }}
 

@@ -31,10 +31,15 @@ spec:
       labels:
         {{- include "ftray.headLabels" . | nindent 8 }}
       annotations:
-        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm
         # Heads read the cluster file when they start.
         ftray.io/cluster-file: {{ include "ftray.clusterFile" . | sha256sum | quote }}
-        {{- with $heads.podAnnotations }}
+        {{- $annotations := $heads.podAnnotations | default dict }}
+        {{- /* Consolidation may move one of several heads, unless it runs tasks. */}}
+        {{- if or (eq (int $heads.replicas) 1) $heads.cpus }}
+        {{- $annotations = merge (dict) $annotations (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" "karpenter.sh/do-not-disrupt" "true") }}
+        {{- end }}
+        {{- with $annotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
@@ -55,6 +60,21 @@ spec:
       priorityClassName: {{ quote . }}
       {{- end }}
       affinity:
+        {{- if not $heads.allowSpot }}
+        # A cloud takes spot machines away together, and with them the majority. NotIn also matches a machine without the label.
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - {key: cloud.google.com/gke-spot, operator: NotIn, values: ["true"]}
+                  {{- /* GKE Autopilot refuses a pod whose affinity has other labels than its own. */}}
+                  {{- if not (.Capabilities.APIVersions.Has "auto.gke.io/v1") }}
+                  - {key: cloud.google.com/gke-preemptible, operator: NotIn, values: ["true"]}
+                  - {key: kubernetes.azure.com/scalesetpriority, operator: NotIn, values: [spot]}
+                  - {key: karpenter.sh/capacity-type, operator: NotIn, values: [spot]}
+                  - {key: eks.amazonaws.com/capacityType, operator: NotIn, values: [SPOT]}
+                  {{- end }}
+        {{- end }}
         podAntiAffinity:
           {{- $selector := dict "matchLabels" (include "ftray.headLabels" . | fromYaml) }}
           {{- $machine := dict "labelSelector" $selector "topologyKey" "kubernetes.io/hostname" }}
@@ -141,12 +161,14 @@ spec:
           volumeMounts:
             - {name: state, mountPath: /var/lib/ftray}
             - {name: tmp, mountPath: /tmp}
+            - {name: shm, mountPath: /dev/shm}
             - {name: config, mountPath: /etc/ftray/config, readOnly: true}
             {{- if .Values.tls.existingSecret }}
             - {name: tls, mountPath: /etc/ftray/tls, readOnly: true}
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: shm, emptyDir: {medium: Memory}}
         - {name: config, configMap: {name: {{ $name }}}}
         {{- with .Values.tls.existingSecret }}
         - {name: tls, secret: {secretName: {{ quote . }}}}
