@@ -130,8 +130,10 @@ class ClusterState:
             job_id = filters[0].values[0] if filters else ""
             view = self._nodes.view(Table.ACTORS)
             answers = self._nodes.ask(view, q.ListTasks(job_id=job_id))
-            counts = task_rows.count([each for _, each in answers], _creations(view), job_id)
-            return task_rows.summary(counts) | {"silent": _silent_owners(answers)} | view.caveats()
+            nodes = [each for _, each in answers]
+            counts = task_rows.count(nodes, _creations(view), job_id)
+            summary = task_rows.summary(counts, task_rows.wall_times(nodes, job_id))
+            return summary | {"silent": _silent_owners(answers)} | view.caveats()
         answer = self._list(kind, filters, LIMIT_MAX, "")
         summarize = rows.summarize_actors if kind == "actors" else rows.summarize_objects
         del answer["total"]

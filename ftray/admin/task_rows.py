@@ -114,13 +114,27 @@ def count(nodes: Sequence[NodeTasks], creations: Iterable[TaskRow], job_id: str)
     return +counts
 
 
-def summary(counts: Counts) -> dict[str, Any]:
-    """Ray's summary of tasks by function."""
+def wall_times(nodes: Sequence[NodeTasks], job_id: str) -> dict[str, float]:
+    """By function, the seconds for which all tasks have run so far, or those of one job."""
+    clocks = {process.worker_id: node.now_s for node in nodes for process in node.processes}
+    parts = [each for node in nodes for each in node.wall_s.items()]
+    for row in _sent(nodes):
+        if row.start_time_ms and job_id in ("", row.job_id) and (now_s := clocks.get(row.worker_id or "")):
+            parts.append((row.func_or_class_name, max(0.0, now_s - row.start_time_ms / 1e3)))
+    totals: dict[str, float] = {}
+    for function, wall_s in parts:
+        totals[function] = totals.get(function, 0.0) + wall_s
+    return {function: round(wall_s, 3) for function, wall_s in totals.items()}
+
+
+def summary(counts: Counts, wall_s: dict[str, float]) -> dict[str, Any]:
+    """Ray's summary of tasks by function, with their wall times."""
     by_name: dict[str, dict[str, Any]] = {}
     totals: Counter[str] = Counter()
     for (function, task_type, state), number in sorted(counts.items()):
         entry = by_name.setdefault(function, {"func_or_class_name": function, "type": task_type, "state_counts": {}})
         entry["state_counts"][state] = entry["state_counts"].get(state, 0) + number
+        entry["wall_time_s"] = wall_s.get(function)
         totals[task_type] += number
     return {
         "summary": by_name,

@@ -6,7 +6,7 @@ Role: shell around `wire/task_stream.py`. It keeps nothing. Times are those of t
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -22,13 +22,31 @@ from ftray.wire.task_stream import COLUMNS, KINDS, LOST, REPEATED, NodeStream, S
 TIMEOUT_S = 3.0
 
 
-def read_stream(connection: ClusterConnection, window_s: float, node_id: str, limit: int) -> dict[str, Any]:
-    """See `lanes_of`. Raises the errors of `ClusterConnection`."""
+def read_stream(
+    connection: ClusterConnection,
+    window_s: float,
+    node_id: str,
+    limit: int,
+    job_ids: Sequence[str] = (),
+    period: tuple[float, float] | None = None,
+) -> dict[str, Any]:
+    """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
     nodes = Nodes(connection, TIMEOUT_S)
     view = nodes.view(optional=(Table.ACTORS,))
-    answers = [each for _, each in nodes.ask(view, GetTaskStream(window_s))]
-    stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit)
-    return {**stream, "silent": [x for each in answers for x in each.silent], "now_s": time.time(), **view.caveats()}
+    answers = []
+    silent = []
+    for node, answer in nodes.ask(view, GetTaskStream(window_s, period, list(job_ids))):
+        if answer.is_selected or not (period or job_ids):
+            answers.append(answer)
+            silent += answer.silent
+        else:
+            silent.append(f"the node on {node.hostname} is left out: its release cannot zoom or select a job")
+    stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit, period)
+    hostnames = {node.node_id.hex(): node.hostname for node in view.records(Table.NODES)}
+    for lane in stream["lanes"]:
+        lane["hostname"] = hostnames.get(lane["node_id"], "")
+    stream["lanes"].sort(key=lambda lane: lane["hostname"])
+    return {**stream, "silent": silent, "now_s": time.time(), **view.caveats()}
 
 
 def actors_by_process(actors: Iterable[ActorRecord]) -> dict[tuple[str, int], dict[str, str]]:
@@ -39,7 +57,11 @@ def actors_by_process(actors: Iterable[ActorRecord]) -> dict[tuple[str, int], di
 
 
 def lanes_of(
-    answers: Iterable[NodeStream], actors: Mapping[tuple[str, int], dict[str, str]], node_id: str, limit: int
+    answers: Iterable[NodeStream],
+    actors: Mapping[tuple[str, int], dict[str, str]],
+    node_id: str,
+    limit: int,
+    period: tuple[float, float] | None = None,
 ) -> dict[str, Any]:
     """The `lanes` of up to `limit` of the `total` workers on the nodes whose ids start with `node_id`, from `start_s`
     to `end_s`. Those with lost or repeated work are preferred, and then the busiest."""
@@ -52,7 +74,7 @@ def lanes_of(
     for (node, pid, kind), spans in stream.spans.items():
         troubled, busy_s = ranks.get((node, pid), (False, 0.0))
         ranks[node, pid] = troubled or kind in (LOST, REPEATED), busy_s + sum([each.busy_s for each in spans])
-    start_s, end_s = stream.period()
+    start_s, end_s = period or stream.period()
     lanes = []
     for node, pid in sorted(sorted(ranks, key=ranks.__getitem__, reverse=True)[:limit]):
         by_kind = {kind: merged(stream.spans[node, pid, kind], (end_s - start_s) / COLUMNS) for kind in KINDS}

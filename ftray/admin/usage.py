@@ -15,15 +15,17 @@ from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.nodes import ClusterView, Nodes
 from ftray.admin.rows import Row
 from ftray.admin.state import ClusterState
+from ftray.admin.task_rows import wall_times
 from ftray.gcs.state.tables import NodeRecord
 from ftray.wire.filters import LIMIT_MAX, check_limit
-from ftray.wire.node_queries import GetProcessUsage, UsageSort
+from ftray.wire.node_queries import GetProcessUsage, ListTasks, UsageSort
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
 
 if TYPE_CHECKING:
     from ftray.wire.query_answers import ProcessUsage
 
-SORTS: dict[str, UsageSort] = {"memory": "private_memory_bytes", "cpu": "cpu_percent"}
+SORTS: dict[str, UsageSort] = {"memory": "private_memory_bytes", "cpu": "cpu_percent", "wall": "cpu_percent"}
+FUNCTION_SORTS = {"memory": "peak_memory_growth_bytes", "cpu": "cpu_time_s", "wall": "wall_time_s"}
 KINDS = ("driver", "worker", "actor")
 PROCESS_KEYS = ("cpu_percent", "cpu_time_s", "private_memory_bytes")
 FUNCTION_KEYS = ("cpu_time_s", "peak_memory_growth_bytes")
@@ -40,7 +42,7 @@ class ClusterUsage:
     def top(
         self, limit: int, sort: str = "memory", job_ids: Sequence[str] = (), kind: str = "", functions: bool = True
     ) -> Row:
-        """The first `limit` `processes` and `functions` by memory or CPU, and how many there are of each."""
+        """The first `limit` `processes` and `functions` by one of `SORTS`, and how many there are of each."""
         if sort not in SORTS:
             raise ValueError(f"cannot sort by {sort!r:.100}: use one of {', '.join(SORTS)}")
         if kind not in ("", *KINDS):
@@ -50,12 +52,16 @@ class ClusterUsage:
             limit=check_limit(limit), job_ids=_checked_ids(job_ids), kind=kind, sort=SORTS[sort], functions=functions
         )
         answers = self._nodes.ask(view, query)
-        by_function = [{"name": name, **used} for name, used in _functions(answers).items()]
-        function_key = FUNCTION_KEYS[sort == "memory"]
+        measured = _functions(answers)
+        wall_s = self._wall_times(view, query.job_ids) if functions else {}
+        by_function: list[Row] = [
+            {"name": name, "wall_time_s": wall_s.get(name), **measured.get(name, dict.fromkeys(FUNCTION_KEYS))}
+            for name in dict.fromkeys((*measured, *wall_s))
+        ]
         return {
             "processes": heapq.nlargest(limit, _processes(answers), key=lambda row: row[SORTS[sort]] or 0),
             "processes_total": sum(answer["total"] for _, answer in answers),
-            "functions": heapq.nlargest(limit, by_function, key=lambda row: row[function_key]),
+            "functions": heapq.nlargest(limit, by_function, key=lambda row: row[FUNCTION_SORTS[sort]] or 0),
             "functions_total": len(by_function),
             **view.caveats(),
         }
@@ -98,6 +104,15 @@ class ClusterUsage:
             elif row["state"] in (FINISHED, FAILED) and (used := ended.get((row["node_id"], row["task_id"]))):
                 row |= _function_row(*used)
         return answer
+
+    def _wall_times(self, view: ClusterView, job_ids: Sequence[str]) -> dict[str, float]:
+        """These come from the tasks' owners, which know the time of every task and call."""
+        totals: dict[str, float] = {}
+        for job_id in dict.fromkeys(job_ids or [""]):
+            nodes = [answer for _, answer in self._nodes.ask(view, ListTasks(job_id=job_id))]
+            for name, wall_s in wall_times(nodes, job_id).items():
+                totals[name] = round(totals.get(name, 0.0) + wall_s, 3)
+        return totals
 
     def _view_without(self, unanswered: Collection[Row]) -> ClusterView:
         """Nodes that have just failed to answer are not waited for again."""

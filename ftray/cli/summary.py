@@ -22,7 +22,7 @@ def _show(answer: dict[str, Any]) -> None:
         states = sorted({state for each in summary.values() for state in each["state_counts"]}, reverse=True)
         has_usage = "actor_usage" in answer
         rows = Rows("name", "total", *map(str.lower, states), *(FUNCTION_COLUMNS if has_usage else ()))
-        for name, each in summary.items():
+        for name, each in sorted(summary.items(), key=lambda item: -(item[1].get("wall_time_s") or 0)):
             by_state = each["state_counts"]
             numbers = (sum(by_state.values()), *(by_state.get(state, 0) for state in states))
             rows.add(name, *(f"{number:,}" for number in numbers), *(function_cells(each) if has_usage else ()))
@@ -39,8 +39,8 @@ def _show(answer: dict[str, Any]) -> None:
 def command(connect: Connect, kind: str, job: str | None) -> dict[str, Any]:
     """Count tasks by function and state, actors by class and state, or objects by call site.
 
-    Task counts include the tasks that are too old for `ftray list tasks`. Each function also has its CPU time, and the
-    most memory that one of its tasks added to its worker.
+    Task counts include the tasks that are too old for `ftray list tasks`. Each function also has its wall time, which
+    includes waiting and ranks the rows, its CPU time, and the most memory that one of its tasks added to its worker.
 
     \b
     Examples:

@@ -15,15 +15,16 @@ from ftray.cli.tables import Rows, console, show_caveats, size
 from ftray.wire.filters import LIMIT_MAX
 from ftray.wire.text import visible
 
-FUNCTION_COLUMNS = ("CPU time", "peak memory growth")
+FUNCTION_COLUMNS = ("wall time", "CPU time", "peak memory growth")
 NAME_CHARS_MAX = 40
 
 
-def function_cells(used: dict[str, Any]) -> tuple[str, str]:
-    """The table cells for a function's usage. They are empty for a function that was never measured."""
+def function_cells(used: dict[str, Any]) -> tuple[str, str, str]:
+    """The table cells for a function's usage. A figure that was never measured is empty."""
+    wall = "" if used.get("wall_time_s") is None else f"{used['wall_time_s']:,.2f} s"
     if used["cpu_time_s"] is None:
-        return "", ""
-    return f"{used['cpu_time_s']:,.2f} s", size(used["peak_memory_growth_bytes"])
+        return wall, "", ""
+    return wall, f"{used['cpu_time_s']:,.2f} s", size(used["peak_memory_growth_bytes"])
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -57,7 +58,11 @@ def _show(answer: dict[str, Any]) -> None:
 
 @click.command("usage")
 @click.option(
-    "--sort", type=click.Choice(("memory", "cpu")), default="memory", show_default=True, help="What comes first."
+    "--sort",
+    type=click.Choice(("memory", "cpu", "wall")),
+    default="memory",
+    show_default=True,
+    help="What comes first. `wall` ranks functions by wall time, and processes by CPU.",
 )
 @click.option("--job", metavar="JOB", help="Only this job: its id or submission id.")
 @click.option(

@@ -243,6 +243,10 @@ class NodeTasks(Struct):
     rows: list[TaskRow]
     total: int
     counts: CountRows
+    wall_s: dict[str, float] = {}
+    """By function, the run time of all ended tasks. Only a query for no rows gets it."""
+    now_s: float = 0.0
+    """The node's clock, by which its workers have noted their tasks' starts."""
 
 
 class ListTasks(TaskQuery, StructQuery[NodeTasks]):
@@ -267,6 +271,9 @@ class ListAttempts(StructQuery[list[AttemptRow]]):
 class GetTaskStream(StructQuery["NodeStream"]):
     what = "task_stream"
     window_s: float
+    period: tuple[float, float] | None = None
+    """A start and an end in Unix time, in place of the last `window_s`."""
+    job_ids: list[str] = []
 
     @classmethod
     def answer_type(cls) -> type[NodeStream]:

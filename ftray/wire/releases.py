@@ -45,6 +45,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
 | `TakeTokenStep`, `keyring.py` | its refusal; no `RegisterClient.has_keyring` | a rotation does not begin |
 | viewer tokens | its handshake fails | viewers reach it through a head, and need a leader of this release |
+| `TaskReport.wall_us`, `NodeTasks.wall_s` | empty | the tasks that it owns add no wall time |
+| `GetTaskStream.period`, `job_ids` | no `NodeStream.is_selected` | a stream with either leaves its tasks out |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |
 
 Such a peer also expects these flags to be true: `GcsHello.runs_durable` and `reports_loads`, `NodeHello.keeps_records`,

@@ -255,6 +255,8 @@ class TaskReport(msgspec.Struct, array_like=True):
     """`useful_us`, `repeated_us` and `waits` are the job's cost since the last report (`history/costs.py`). Waits are
     spans of Unix time."""
     attempts: list[AttemptRow] = []
+    wall_us: dict[str, int] = {}
+    """By function, the run time of the tasks that have ended since the last report."""
 
 
 class TaskQuery(msgspec.Struct):

@@ -7,7 +7,8 @@ fetches and unfinished runs come from the workers. Each node merges its part, an
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from math import inf
 from operator import attrgetter
 
 import msgspec
@@ -34,6 +35,8 @@ class Span(msgspec.Struct, array_like=True, gc=False):
     count: int
     name: str
     task_id: str
+    function: str = ""
+    """Gives the span its colour. Where several functions are too close to tell apart, it is one of them."""
 
 
 Key = tuple[str, int, str]
@@ -45,6 +48,8 @@ class NodeStream(msgspec.Struct):
 
     spans: list[tuple[Key, list[Span]]]
     silent: list[str]
+    is_selected: bool = False
+    """The node has applied the query's period and jobs."""
 
 
 def merged(spans: list[Span], column_s: float) -> list[Span]:
@@ -56,6 +61,8 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
     separate_s = column_s * SEPARATE_COLUMNS
     for span in spans:
         is_open = span.count > 1 or span.busy_s < separate_s
+        if last is not None and span.function != last.function and last.end_s - last.start_s >= separate_s:
+            last_is_open = False  # It is wide enough to show its own colour.
         if last is None or span.start_s - last.end_s >= (column_s if is_open and last_is_open else -column_s):
             found.append(span)
             last = span
@@ -63,6 +70,8 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
             continue
         if span.end_s > last.end_s:
             last.end_s = span.end_s
+        if span.busy_s > last.busy_s:
+            last.function = span.function
         last.busy_s += span.busy_s
         last.count += span.count
         if span.name != last.name:
@@ -73,15 +82,21 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
 
 
 class Stream:
-    """Collects the spans after `since_s`."""
+    """Collects the spans between `since_s` and `until_s`, of the given jobs or of all."""
 
-    def __init__(self, since_s: float) -> None:
+    def __init__(self, since_s: float, until_s: float = inf, job_ids: Collection[str] = ()) -> None:
         self._since_s = since_s
+        self._until_s = until_s
+        self._job_ids = frozenset(job_ids)
         self.spans: defaultdict[Key, list[Span]] = defaultdict(list)
 
-    def add(self, key: Key, start_s: float, end_s: float, name: str, task_id: str) -> None:
-        if end_s >= self._since_s:
-            self.spans[key].append(Span(max(start_s, self._since_s), end_s, end_s - start_s, 1, name, task_id))
+    def has_job(self, job_id: str) -> bool:
+        return not self._job_ids or job_id in self._job_ids
+
+    def add(self, key: Key, start_s: float, end_s: float, name: str, task_id: str, function: str = "") -> None:
+        if end_s >= self._since_s and start_s <= self._until_s:
+            shown = max(start_s, self._since_s), min(end_s, self._until_s)
+            self.spans[key].append(Span(*shown, end_s - start_s, 1, name, task_id, function or name))
 
     def add_finished(self, reports: Iterable[bytes]) -> None:
         """Takes encoded `FinishedTasks`, newest first."""
@@ -89,25 +104,30 @@ class Stream:
         for tasks in map(_decode_finished, reports):
             if max(tasks.ended_s, default=since_s) < since_s - 60:  # The reports of different owners overtake.
                 return
-            lanes = [(self.spans[at.node_id or "", at.pid or 0, RUNNING].append, name) for name, _, at in tasks.kinds]
+            if not self.has_job(tasks.owner.job_id):
+                continue
+            lanes = [((at.node_id or "", at.pid or 0, RUNNING), name, function) for name, function, at in tasks.kinds]
             for kind, task_id, end_s, work_us in zip(tasks.kind_indices, tasks.task_ids, tasks.ended_s, tasks.work_us):
-                if end_s >= since_s:
-                    (append, name), start_s = lanes[kind], end_s - work_us / 1e6
-                    append(Span(max(start_s, since_s), end_s, work_us / 1e6, 1, name, task_id.hex()))
+                key, name, function = lanes[kind]
+                self.add(key, end_s - work_us / 1e6, end_s, name, task_id.hex(), function)
 
     def add_failed(self, rows: Iterable[TaskRow]) -> None:
         for row in rows:
-            if row.start_time_ms and row.end_time_ms:
+            if row.start_time_ms and row.end_time_ms and self.has_job(row.job_id):
                 key = row.node_id or "", row.worker_pid or 0, LOST
                 self.add(key, row.start_time_ms / 1e3, row.end_time_ms / 1e3, row.name, row.task_id)
 
-    def add_attempts(self, rows: Iterable[AttemptRow]) -> None:
-        for row in rows:
-            key = row.node_id, row.worker_pid, REPEATED if row.outcome in (RETRIED, RECONSTRUCTED) else LOST
-            self.add(key, row.start_time_ms / 1e3, row.end_time_ms / 1e3, row.name, row.task_id)
+    def add_attempts(self, rows: Iterable[tuple[str, AttemptRow]]) -> None:
+        """Takes each attempt with its job."""
+        for job_id, row in rows:
+            if self.has_job(job_id):
+                key = row.node_id, row.worker_pid, REPEATED if row.outcome in (RETRIED, RECONSTRUCTED) else LOST
+                self.add(key, row.start_time_ms / 1e3, row.end_time_ms / 1e3, row.name, row.task_id)
 
     def period(self) -> tuple[float, float]:
-        """From the first start to the last end; zeros if there is no span."""
+        """The given period if it has an end. Otherwise from the first start to the last end; zeros without spans."""
+        if self._until_s < inf:
+            return self._since_s, self._until_s
         lists = [each for each in self.spans.values() if each]
         start_s = min((min(map(_start, each)) for each in lists), default=0.0)
         return start_s, max((max(map(_end, each)) for each in lists), default=0.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import subprocess
 import sys
 import threading
@@ -20,6 +21,7 @@ from ftray.admin.task_stream import read_attempts
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.util.state import get_task
+from ftray.wire.tokens import Tokens
 
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
@@ -195,6 +197,48 @@ def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
     lane.click(position=position)
     expect(page.get_by_role("region", name="Attempts")).to_contain_text("Lost")
     assert page.url.endswith(scene.ids["retried"])
+
+
+def test_the_stream_has_colours_and_hosts_and_zooms_and_selects_a_job(page):
+    def period_s():
+        start_s, end_s = map(float, re.findall(r"_s=([\d.]+)", page.url))
+        return end_s - start_s
+
+    visit(page, "stream?window=3600")
+    keys = page.locator(".functions .key")
+    colours = keys.evaluate_all("keys => keys.map((key) => getComputedStyle(key, '::before').backgroundColor)")
+    assert len(set(colours)) == len(colours) > 2
+    expect(page.locator(".lane-label").first).to_contain_text(socket.gethostname())
+
+    lane = page.locator("canvas").first
+    with page.expect_response(re.compile("start_s")):
+        lane.drag_to(lane, source_position={"x": 1, "y": 5}, target_position={"x": 300, "y": 5})
+    dragged_s = period_s()
+    with page.expect_response(lambda reply: "start_s" in reply.url and period_s() != dragged_s):
+        page.get_by_role("button", name="Zoom in").click()
+    assert period_s() == pytest.approx(dragged_s / 2, abs=1e-5)
+    assert not inspect(page, "stream-zoomed")
+    page.get_by_role("button", name="Reset zoom").click()
+    expect(page).not_to_have_url(re.compile("start_s"))
+
+    visit(page, "stream?window=3600&job_id=ffffffff")
+    expect(page.locator("main")).to_contain_text("No tasks in this period")
+    page.get_by_role("combobox", name="Job").select_option(ftray.get_runtime_context().get_job_id())
+    expect(page.locator(".functions")).to_contain_text("featurize")
+    visit(page, "stream?start_s=nan&end_s=1")
+    expect(page.locator(".notices")).to_contain_text("must both be Unix times")
+
+
+def test_a_viewer_sees_every_page_and_no_button_that_acts(browser, scene):
+    viewer = Tokens(bytes.fromhex(scene.cluster.token)).of_viewers().new.hex()
+    with opened(browser, scene.url, viewer) as page:
+        for route in (*PAGES, "usage", f"actors/{scene.ids['actors']}"):
+            visit(page, route)
+            expect(page.locator(".notices")).not_to_contain_text("token")
+        expect(page.locator(".brand")).to_contain_text("Viewer")
+        expect(page.locator("main")).to_contain_text("2 of 2")
+        expect(page.get_by_role("button", name=re.compile("Kill|stacks"))).to_have_count(0)
+        assert not inspect(page, "viewer")
 
 
 def test_tables_filter_and_sort_and_refreshing_keeps_focus_and_scroll_position(page):

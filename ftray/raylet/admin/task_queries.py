@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
+from ftray import system
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.job_costs import JobCosts
@@ -68,7 +69,8 @@ class TaskQueries:
                 if each.worker_id in self._clients.by_id or each.payload is not None
             ]
             counts = count_rows(self.store.counts(asked.job_id, without=answered))
-            query.reply(NodeTasks(processes, rows, total, counts))
+            wall_s = {} if asked.limit else self.store.wall_times(asked.job_id)
+            query.reply(NodeTasks(processes, rows, total, counts, wall_s, system.wall_time()))
 
         self._queries.ask(clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply)
 

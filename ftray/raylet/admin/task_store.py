@@ -14,6 +14,7 @@ import msgspec
 from ftray.wire.task_reports import (
     FINISHED,
     FINISHED_FACTOR,
+    OTHER_NAMES,
     AttemptRow,
     CountRows,
     Counts,
@@ -27,6 +28,8 @@ from ftray.wire.task_reports import (
 
 OWNERS_MAX = 2_000
 """Beyond this, the counts of the oldest exited owners are merged, and no longer belong to a job."""
+WALL_TIMES_MAX = 10_000
+"""Beyond this, the times of the functions that have not run for longest are merged, and no longer belong to a job."""
 _decode_finished = msgspec.msgpack.Decoder(FinishedTasks).decode
 
 
@@ -40,13 +43,21 @@ class TaskStore:
         self._finished_count = 0
         self._finished_max = failed_max * FINISHED_FACTOR
         self._failed: deque[TaskRow] = deque(maxlen=failed_max)
-        self._attempts: deque[AttemptRow] = deque(maxlen=failed_max)
+        self._attempts: deque[tuple[str, AttemptRow]] = deque(maxlen=failed_max)
+        """Each with its job."""
+        self._wall_us: OrderedDict[tuple[str, str], int] = OrderedDict()
+        """By job and function."""
+        self._merged_wall_us = 0
         self._by_owner: OrderedDict[bytes, tuple[str, CountRows]] = OrderedDict()
         self._merged: Counts = Counter()
 
     def on_report(self, owner_id: bytes, report: TaskReport) -> None:
         self._failed += report.failed
-        self._attempts += report.attempts
+        self._attempts += [(report.job_id, row) for row in report.attempts]
+        for function, wall_us in report.wall_us.items():
+            self._wall_us[report.job_id, function] = self._wall_us.pop((report.job_id, function), 0) + wall_us
+            if len(self._wall_us) > WALL_TIMES_MAX:
+                self._merged_wall_us += self._wall_us.popitem(last=False)[1]
         if report.finished_count:
             self._finished.append((report.finished_count, report.finished))
             self._finished_count += report.finished_count
@@ -75,7 +86,7 @@ class TaskStore:
 
     def attempts(self, task_id: str) -> list[AttemptRow]:
         """The reported attempts of a task, and those that finished it as any other task is finished."""
-        found = [row for row in self._attempts if row.task_id == task_id]
+        found = [row for _, row in self._attempts if row.task_id == task_id]
         reported = {row.attempt_number for row in found}
         wanted = bytes.fromhex(task_id)
         for tasks in (_decode_finished(encoded) for _, encoded in self._finished if wanted in encoded):
@@ -98,9 +109,17 @@ class TaskStore:
             ]
         return found
 
-    def snapshot(self) -> tuple[list[bytes], list[TaskRow], list[AttemptRow]]:
+    def snapshot(self) -> tuple[list[bytes], list[TaskRow], list[tuple[str, AttemptRow]]]:
         """For another thread: the encoded finished tasks, newest first, the failed ones, and the attempts."""
         return [encoded for _, encoded in reversed(self._finished)], list(self._failed), list(self._attempts)
+
+    def wall_times(self, job_id: str = "") -> dict[str, float]:
+        """By function, the seconds for which the ended tasks of one job or of all have run."""
+        found = {OTHER_NAMES: self._merged_wall_us / 1e6} if self._merged_wall_us and not job_id else {}
+        for (job, function), wall_us in self._wall_us.items():
+            if job_id in ("", job):
+                found[function] = found.get(function, 0.0) + wall_us / 1e6
+        return found
 
     def counts(self, job_id: str = "", without: Container[bytes] = ()) -> Counts:
         """The ended tasks of one job or of all, except those of the owners in `without`."""

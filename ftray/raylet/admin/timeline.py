@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -27,7 +28,7 @@ from ftray.wire.task_reports import AttemptRow, TaskRow
 if TYPE_CHECKING:
     from ftray.wire.node_queries import GetTaskStream
     from ftray.wire.query_answers import EndedWorkers, Spans
-    from ftray.wire.task_stream import NodeStream
+    from ftray.wire.task_stream import NodeStream, Stream
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
@@ -56,8 +57,8 @@ class Timeline:
         self._queries = queries
         self._tasks = tasks
         self._merging = trio.StrictFIFOLock()
-        self._pauses: deque[tuple[int, _Span]] = deque(maxlen=PAUSES_MAX)
-        """The waits and fetches of workers that are gone, with their process."""
+        self._pauses: deque[tuple[bytes, int, _Span]] = deque(maxlen=PAUSES_MAX)
+        """The waits and fetches of workers that are gone, with their job and process."""
         self._reported: dict[Client, deque[_Span]] = {}
         """The latest of each live worker. They count once it is killed; until then it answers for itself."""
         self._events: deque[bytes] = deque(maxlen=EVENTS_MAX)
@@ -76,10 +77,10 @@ class Timeline:
             match row:
                 case {"kind": "wait" | "fetch" as kind, "start_us": int(start), "duration_us": int(took)}:
                     span = _PAUSES[kind], start / 1e6, (start + took) / 1e6, "", str(row.get("task_id", ""))
-                    self._pauses.append((client.pid, span))
+                    self._pauses.append((client.job_id, client.pid, span))
 
     def on_client_gone(self, client: Client, activity: str) -> None:
-        self._pauses.extend((client.pid, span) for span in self._reported.pop(client, ()))
+        self._pauses.extend((client.job_id, client.pid, span) for span in self._reported.pop(client, ()))
         self._exits.append({"time_us": int(system.wall_time() * 1e6), "pid": client.pid, "what": activity})
 
     def describe(self) -> EndedWorkers:
@@ -88,28 +89,32 @@ class Timeline:
         return {"left": left, "ended": list(self._exits), "now_us": now_us, "node_pid": system.getpid()}
 
     def on_stream(self, query: Query[GetTaskStream]) -> None:
-        since_s = system.wall_time() - query.arguments.window_s
+        from ftray.wire.task_stream import Stream  # Few nodes need it.
+
+        since_s, until_s = query.arguments.period or (system.wall_time() - query.arguments.window_s, inf)
+        stream = Stream(since_s, until_s, query.arguments.job_ids)
 
         @query.later
         def on_replies(replies: list[Reply[Spans]]) -> None:
-            work = partial(self._stream, since_s, replies, list(self._pauses), *self._tasks.snapshot())
+            pauses = [(pid, span) for job_id, pid, span in self._pauses if stream.has_job(job_id.hex())]
+            work = partial(self._stream, stream, replies, pauses, *self._tasks.snapshot())
             query.reply_from_thread(self._services, self._merging, work)
 
         workers = [client for client in self._clients.by_id.values() if not client.driver and client.job_id]
+        workers = [client for client in workers if stream.has_job(client.job_id.hex())]
         self._queries.ask(workers, ListSpans(since_s), REPLY_MS, on_replies)
 
     def _stream(
         self,
-        since_s: float,
+        stream: Stream,
         replies: list[Reply[Spans]],
         pauses: list[tuple[int, _Span]],
         finished: list[bytes],
         failed: list[TaskRow],
-        attempts: list[AttemptRow],
+        attempts: list[tuple[str, AttemptRow]],
     ) -> NodeStream:
-        from ftray.wire.task_stream import NodeStream, Stream  # Few nodes need it.
+        from ftray.wire.task_stream import NodeStream
 
-        stream = Stream(since_s)
         stream.add_finished(finished)
         stream.add_failed(failed)
         stream.add_attempts(attempts)
@@ -119,4 +124,4 @@ class Timeline:
         for pid, (kind, start_s, end_s, name, task_id) in pauses:
             stream.add((self._node_id, pid, kind), start_s, end_s, name, task_id)
         silent = [f"worker {each.pid}: {each.error}" for each in replies if each.error == BUSY]
-        return NodeStream(stream.merge(), silent)
+        return NodeStream(stream.merge(), silent, is_selected=True)

@@ -76,6 +76,7 @@ class TaskLog:
         self._counted = self._counted_runs = 0
         """How much of `_finished` and of `_runs` the ledger has."""
         self.counts: Counts = Counter()
+        self._wall_us: Counter[str] = Counter()
         self._finished: list[Any] = []
         self._runs: list[tuple[int, FunctionInfo, Lease | Site, ActorCalls | None]] = []
         """Where in `_finished` each run of tasks with the same function and site starts."""
@@ -155,6 +156,8 @@ class TaskLog:
     def add_failed(self, row: TaskRow, counted: bool) -> None:
         if not counted:
             add_count(self.counts, row.func_or_class_name, row.type, FAILED, 1)
+        if row.duration_us:
+            self._wall_us[row.func_or_class_name] += row.duration_us
         self._failed.append(row)
         if len(self._failed) > self._runtime.config.task_events_max:
             self._failed.popleft()
@@ -191,7 +194,9 @@ class TaskLog:
             repeated_us,
             waits,
             list(self.costs.attempts),
+            dict(self._wall_us),
         )
+        self._wall_us.clear()
         self.costs.attempts.clear()
         if (link := self._raylet.link) is not None:
             link.send(ReportTasks(), encode(report))
@@ -214,7 +219,11 @@ class TaskLog:
             indices += [number] * length
             counts[number] += length
         kinds = [(x.name, x.own_name, lease_site(where) if isinstance(where, Lease) else where) for x, where in numbers]
+        wall_us = [0] * len(kinds)
+        for number, work_us in zip(indices, flat[_WORK::_COLUMNS]):
+            wall_us[number] += work_us
         for number, (_, name, site) in enumerate(kinds):
+            self._wall_us[name] += wall_us[number]
             add_count(self.counts, name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, counts[number])
         dropped = max(0, len(indices) - self._runtime.config.task_events_max * FINISHED_FACTOR)
         columns = [flat[dropped * _COLUMNS + column :: _COLUMNS] for column in range(_COLUMNS)]

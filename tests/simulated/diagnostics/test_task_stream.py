@@ -11,6 +11,7 @@ from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
 from ftray import system
+from ftray.admin.state import ClusterState
 from ftray.admin.task_stream import read_attempts, read_stream
 
 
@@ -114,3 +115,49 @@ def test_a_slow_fetch_of_arguments_is_shown(cluster):
     with connect(cluster) as connection:
         (span,) = (x for lane in read_stream(connection, 60, "", 9)["lanes"] for x in lane["spans"]["fetching"])
     assert span.task_id == ref.hex()[:32] and 0.09 < span.busy_s < 0.2
+
+
+@simulated(cpus=1)
+def test_a_zoom_separates_merged_tasks_and_a_job_selects_its_own(cluster):
+    @ftray.remote
+    def nap(seconds):
+        time.sleep(seconds)
+
+    start_s = system.wall_time()
+    for _ in range(5):
+        ftray.get(nap.options(name="short").remote(0.01))
+    period = start_s, system.wall_time() + 0.01
+    ftray.get(nap.remote(4))
+    time.sleep(0.5)
+    with connect(cluster) as connection:
+        (whole,) = read_stream(connection, 60, "", 9, [ftray.get_runtime_context().get_job_id()])["lanes"]
+        (zoomed,) = read_stream(connection, 1, "", 9, period=period)["lanes"]
+        assert read_stream(connection, 60, "", 9, ["ffffffff"])["lanes"] == []
+    assert whole["hostname"] == cluster.nodes[0].machine.name
+    assert [span.count for span in whole["spans"]["running"]] == [5, 1]
+    assert [(span.count, span.function) for span in zoomed["spans"]["running"]] == [(1, "nap")] * 6
+    assert zoomed["spans"]["running"][-1].end_s == period[1]
+
+
+@simulated(cpus=4, settings={"task_events_max": 1})
+def test_wall_time_counts_finished_failed_and_running_tasks_whose_rows_are_gone(cluster):
+    @ftray.remote
+    def finished():
+        time.sleep(0.1)
+
+    @ftray.remote
+    def failed():
+        time.sleep(1)
+        raise ValueError
+
+    @ftray.remote
+    def running():
+        time.sleep(4)
+
+    refs = [running.remote(), failed.remote(), *(finished.remote() for _ in range(20))]
+    time.sleep(3)
+    with connect(cluster) as connection:
+        summary = ClusterState(connection).summarize("tasks")["summary"]
+    seconds = {name: round(each["wall_time_s"]) for name, each in summary.items()}
+    assert seconds == {"failed": 1, "finished": 2, "running": 3}
+    ftray.get(refs, return_exceptions=True)

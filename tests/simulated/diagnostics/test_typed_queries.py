@@ -69,7 +69,7 @@ stop
 stop_job job_ids grace_s drivers=False submitted=False
 stores ask=[]
 task_attempts task_id
-task_stream window_s
+task_stream window_s period=None job_ids=[]
 tasks filters=[] limit=0 prefix='' job_id=''
 timeline limit=1000 pid=None
 token_step record=b''

@@ -41,3 +41,15 @@ def test_lanes_with_lost_work_are_preferred_and_then_the_busiest():
     found = lanes_of(answers, {("n", 4): {"class_name": "A"}}, "n", 2)
     assert [(lane["pid"], lane.get("class_name")) for lane in found["lanes"]] == [(1, None), (4, "A")]
     assert (found["total"], found["end_s"]) == (4, 4)
+
+
+def test_stages_of_short_tasks_keep_their_colours_and_alternating_ones_stay_few():
+    def merge(function_of):
+        stream = Stream(0)
+        for number in range(6_000):
+            stream.add(("n", 1, RUNNING), number, number + 1, f"task {number}", "", function_of(number))
+        return stream.merge()[0][1]
+
+    stages = merge(lambda number: "fg"[number >= 1_000])
+    assert [(each.function, each.count) for each in stages] == [("f", 1_000), ("g", 5_000)]
+    assert len(merge(lambda number: "fg"[number % 2])) <= COLUMNS

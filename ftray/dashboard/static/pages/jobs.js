@@ -77,6 +77,7 @@ function details(job, { tasks, usage, faults, output }) {
       Type: words(job.type),
       Message: job.status !== "FAILED" && remark(job),
       "Job id": job.job_id && h("code", job.job_id),
+      "See also": job.job_id && h("a", { href: href("stream", "", { job_id: job.job_id }) }, "Task stream"),
       Started: clock(job.start_time),
       Ended: clock(job.end_time),
       Duration: duration(runTime(job)),

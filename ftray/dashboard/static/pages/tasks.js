@@ -63,14 +63,14 @@ function attemptTable(attempts) {
   });
 }
 
-/** Unfinished functions come first, then those with failures, then the most called. */
+/** Unfinished functions come first, then those with failures, then those that have taken longest. */
 export function byAttention(a, b) {
   const rank = (each) => (each.running + each.pending > 0 ? 2 : Math.sign(each.failed));
-  return rank(b) - rank(a) || b.total - a.total;
+  return rank(b) - rank(a) || (b.wall_time_s ?? 0) - (a.wall_time_s ?? 0) || b.total - a.total;
 }
 
 export function progressTable(data, job_id) {
-  const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, ...tally(each.state_counts) }));
+  const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, wall_time_s: each.wall_time_s, ...tally(each.state_counts) }));
   const done = (row) => (row.finished + row.failed) / row.total;
   return table({
     title: "Progress",
@@ -82,6 +82,7 @@ export function progressTable(data, job_id) {
       column("Function", "name", (name) => h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)), "name"),
       column("Progress", done, (_, row) => progress(row), "wide"),
       column("Total", "total", number, "number minor"),
+      column("Wall time", "wall_time_s", duration, "number minor"),
     ],
   });
 }

@@ -6,7 +6,7 @@ import { profiler } from "../profiler.js";
 import { href, navigate, store } from "../store.js";
 import { clamped, column, idColumn, table } from "../table.js";
 
-const SORTS = [["memory", "Memory"], ["cpu", "CPU"]];
+const SORTS = [["memory", "Memory"], ["cpu", "CPU"], ["wall", "Wall time"]];
 const ROWS = 200;
 
 export const cpuShare = (value) => (value == null ? null : percent(value));
@@ -78,10 +78,11 @@ export function usageTables(data, job_id, step = 10) {
       title: "Functions",
       data: data && { rows: data.functions, total: data.functions_total },
       key: (row) => row.name,
-      none: ["No functions", "A function appears here once its tasks have run for about 50 ms."],
+      none: ["No functions", "A function appears here once one of its tasks has started."],
       step,
       columns: [
         column("Function", "name", (name) => (isFunction(name) ? h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)) : clamped(name)), "name"),
+        column("Wall time", "wall_time_s", duration, "number"),
         column("CPU time", "cpu_time_s", duration, "number"),
         column("Peak growth", "peak_memory_growth_bytes", bytes, "number"),
       ],
