@@ -142,7 +142,54 @@ def test_values_reach_the_pod(plane: ControlPlane) -> None:
     assert (environ["FTRAY_SPILL_BYTES_MAX"], environ["FTRAY_STOP_DRAIN_MS"]) == (str(8 << 30), "50000")
     assert environ["FTRAY_TOKEN"] == {"secretKeyRef": {"name": "mine", "key": "hex"}}
     assert (environ["A"], environ["B"], pod["metadata"]["annotations"]["team"]) == ("1", "2", "x")
-    assert [each["name"] for each in spec["volumes"]] == ["tmp", "tls"]  # No service account token.
+    assert [each["name"] for each in spec["volumes"]] == ["tmp", "shm", "tls"]  # No service account token.
+
+
+@pytest.mark.parametrize(("drain_s", "expected_ms"), [(50, "12000"), (0, "0")])
+def test_a_spot_pod_drains_within_its_notice(plane: ControlPlane, drain_s: int, expected_ms: str) -> None:
+    spot = {"nodeSelector": {"cloud.google.com/gke-spot": "true"}}
+    release = Release(plane, {"drainSeconds": drain_s, "nodeTypes": {"default": spot}, "heads": {"replicas": 1}})
+    release.provider().launch(release.launch())
+    assert {"name": "FTRAY_STOP_DRAIN_MS", "value": expected_ms} in release.workers()[0]["spec"]["containers"][0]["env"]
+    until(lambda: len(plane.items(f"{release.api}/pods")) == 2, "the only head")
+    for pod in plane.items(f"{release.api}/pods"):
+        assert pod["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
+
+
+def test_the_scheduler_keeps_heads_off_spot_machines(release: Release) -> None:
+    plane = release.plane
+    head = plane.call("GET", f"/apis/apps/v1/namespaces/{release.namespace}/statefulsets/demo-ftray-head")
+    spec = head["spec"]["template"]["spec"]
+    markets = [
+        ("cloud.google.com/gke-spot", "true"), ("cloud.google.com/gke-preemptible", "true"),
+        ("kubernetes.azure.com/scalesetpriority", "spot"), ("karpenter.sh/capacity-type", "spot"),
+        ("eks.amazonaws.com/capacityType", "SPOT"), ("karpenter.sh/capacity-type", "on-demand"), ("rack", "a"),
+    ]  # fmt: skip
+
+    def is_scheduled(name: str, labels: dict[str, str]) -> bool:
+        """Offers one machine to a pod with the heads' affinity. Its taint keeps the pods of other tests away."""
+        taints = [{"key": "test", "effect": "NoSchedule"}]
+        machine = {"metadata": {"name": name, "labels": labels | {"name": name}}, "spec": {"taints": taints}}
+        plane.call("POST", "/api/v1/nodes", machine | {"status": {"capacity": {"pods": "9"}}})
+        container = {key: spec["containers"][0][key] for key in ("name", "image", "securityContext")}
+        pod = {key: spec[key] for key in ("affinity", "securityContext", "serviceAccountName")}
+        pod |= {"containers": [container], "nodeSelector": {"name": name}, "tolerations": [{"operator": "Exists"}]}
+        plane.call("POST", f"{release.api}/pods", {"metadata": {"name": name}, "spec": pod})
+
+        def verdict() -> str:
+            conditions = plane.call("GET", f"{release.api}/pods/{name}")["status"].get("conditions", [{}])
+            has_seen_machine = f"0/{len(plane.items('/api/v1/nodes'))} " in conditions[0].get("message", "")
+            return "True" if conditions[0].get("status") == "True" else "False" if has_seen_machine else ""
+
+        return until(verdict, "the scheduler's verdict") == "True"
+
+    try:
+        found = [is_scheduled(f"m{number}", dict([label])) for number, label in enumerate(markets)]
+    finally:
+        plane.call("DELETE", "/api/v1/nodes")
+    assert found == [False] * 5 + [True] * 2
+    assert "nodeAffinity" not in release.helm("template", CHART, values={"heads": {"allowSpot": True}})
+    assert "capacityType" not in release.helm("template", CHART, "--api-versions=auto.gke.io/v1")
 
 
 def test_the_accounts_may_do_no_more_than_they_need(release: Release) -> None:
