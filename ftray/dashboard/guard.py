@@ -76,9 +76,6 @@ class Guard:
                 given = list(message.get("headers", ()))
                 names = {name for name, _ in given}
                 message["headers"] = given + [each for each in RESPONSE_HEADERS.items() if each[0] not in names]
-            elif message["type"] == "websocket.send" and self._authenticate(request, Access.API) is None:
-                await send({"type": "websocket.close", "code": POLICY_VIOLATION_CODE})  # Its token was retired.
-                raise WebSocketDisconnect(POLICY_VIOLATION_CODE)
             await send(message)
 
         request = HTTPConnection(scope)
@@ -128,7 +125,18 @@ class Guard:
         length = headers.get("content-length", "")
         if length.isdecimal() and (len(length) > 20 or int(length) > size_bytes_max):
             raise too_large(size_bytes_max)
-        return self._viewer_app() if is_limited else self._app
+        return self._serve_viewer if is_limited else self._app
+
+    async def _serve_viewer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """A viewer's websocket ends when its token is retired. Others stay open, since they may carry calls."""
+
+        async def send_if_accepted(message: Message) -> None:
+            if message["type"] == "websocket.send" and self._authenticate(HTTPConnection(scope), Access.API) is None:
+                await send({"type": "websocket.close", "code": POLICY_VIOLATION_CODE})
+                raise WebSocketDisconnect(POLICY_VIOLATION_CODE)
+            await send(message)
+
+        await self._viewer_app()(scope, receive, send_if_accepted)
 
     def _check_host(self, host: str) -> None:
         """Against DNS rebinding: a site whose name resolves to loopback would count as the same origin."""

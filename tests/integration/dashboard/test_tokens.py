@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import httpx
@@ -69,7 +70,10 @@ def cluster():
         keeper = Keeper.options(name="keeper").remote()
         kept = keeper.echo.remote(SECRET)
         ftray.get(kept)
+        task = ftray.remote(num_cpus=2, runtime_env=ENVIRONMENT)(lambda value: time.sleep(600))
+        running_and_pending = [task.remote(SECRET) for _ in range(2)]
         yield cluster
+        del running_and_pending
 
 
 @pytest.fixture
@@ -97,6 +101,10 @@ class TestViewer:
                             assert reply.status_code == full.request(method, path).status_code, path
                             if not hasattr(route.endpoint, "access"):
                                 served.add((method, route.path))
+            for row in limited.get("/api/logs").json()["files"]:
+                log = limited.get("/api/logs/read", params=row).raise_for_status().text
+                assert SECRET not in log
+                assert cluster.token not in log
             for path in ("/api/jobs/job", "/api/v0/jobs", "/api/v0/runtime_envs"):
                 assert SECRET in full.get(path).text
                 assert "DATABASE" in limited.get(path).text

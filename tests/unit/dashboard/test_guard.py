@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPResponse
 
 import httpx
@@ -14,6 +14,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 from starlette.routing import Route, WebSocketRoute
+from starlette.websockets import WebSocketDisconnect
 from support.processes import wait_until
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
@@ -25,6 +26,8 @@ from ftray.dashboard.routes import login
 from ftray.dashboard.server import PROBES, serve
 from ftray.exceptions import GcsUnavailableError
 from ftray.session import dashboard
+from ftray.wire.keyring import Keyring
+from ftray.wire.tokens import Tokens
 
 TOKEN = bytes(range(32))
 BEARER = {"authorization": f"Bearer {TOKEN.hex()}"}
@@ -249,3 +252,29 @@ def test_a_taken_default_port_is_skipped_and_a_taken_explicit_one_is_an_error(mo
         with pytest.raises(dashboard.DashboardPortError, match=f"port {port} of 127.0.0.1 is in use"):
             dashboard.listen("127.0.0.1", port)
     assert dashboard.url_of("0.0.0.0", 1, "fd00::5") == "http://[fd00::5]:1"
+
+
+@pytest.mark.parametrize(("is_viewer", "last"), [(False, "send"), (True, "close")])
+def test_only_a_viewers_websocket_ends_with_its_token(is_viewer, last):
+    token = Tokens(TOKEN).of_viewers().new if is_viewer else TOKEN
+    keyring = Keyring(TOKEN)
+    sent = []
+
+    async def tail(websocket):
+        await websocket.accept()
+        await websocket.send_text("before")
+        keyring.adopt(Tokens(b"another", step=3))
+        with suppress(WebSocketDisconnect):
+            await websocket.send_text("after")
+
+    async def receive():
+        return {"type": "websocket.connect"}
+
+    async def send(message):
+        sent.append(message["type"].removeprefix("websocket."))
+
+    routes = [WebSocketRoute("/api/jobs/{id:path}/logs/tail", tail)]
+    scope = {"type": "websocket", "path": "/api/jobs/a/logs/tail", "raw_path": b"", "query_string": b""}
+    scope["headers"] = [(b"authorization", f"Bearer {token.hex()}".encode())]
+    trio.run(guarded_app(routes, lambda: routes, keyring, False, ""), scope, receive, send)
+    assert sent == ["accept", "send", last]
