@@ -22,7 +22,7 @@ from ftray.ssh.messages import Credentials, Node
 from ftray.wire.endpoints import split_address
 from ftray.wire.keyring import Keyring
 
-DRAIN_MS = 60_000
+DRAIN_MS = 27_000
 """The time that a node has after SIGTERM, as in `ftray.service`."""
 PARTIAL_AGE_S = 3600
 """An unfinished installation of this age has lost its command."""

@@ -47,8 +47,8 @@ the images are on the same one."""
 NOTICE_SPARE_S = 3
 """The part of a spot machine's notice that is left after the drain."""
 NO_CONSOLIDATION = {"cluster-autoscaler.kubernetes.io/safe-to-evict": "false", "karpenter.sh/do-not-disrupt": "true"}
-"""These keep the Cluster Autoscaler and Karpenter from evicting a pod to save its machine. Our own autoscaler knows
-which pods are idle, and deletes them."""
+"""The annotations that keep the Cluster Autoscaler and Karpenter from evicting a pod to save its machine.
+Our own autoscaler knows which pods are idle, and deletes them."""
 OOM_ADVICE = ": its work outgrew the pod's memory; raise the node type's memory, or have tasks request theirs"
 
 Json = dict[str, Any]
