@@ -56,7 +56,7 @@ class ClusterUsage:
         wall_s = self._wall_times(view, query.job_ids) if functions else {}
         by_function: list[Row] = [
             {"name": name, "wall_time_s": wall_s.get(name), **measured.get(name, dict.fromkeys(FUNCTION_KEYS))}
-            for name in dict.fromkeys((*measured, *wall_s))
+            for name in dict.fromkeys((*measured, *(wall_s if sort == "wall" else ())))
         ]
         return {
             "processes": heapq.nlargest(limit, _processes(answers), key=lambda row: row[SORTS[sort]] or 0),
@@ -106,7 +106,7 @@ class ClusterUsage:
         return answer
 
     def _wall_times(self, view: ClusterView, job_ids: Sequence[str]) -> dict[str, float]:
-        """These come from the tasks' owners, which know the time of every task and call."""
+        """Wall times come from the tasks' owners, which know the time of every task and call."""
         totals: dict[str, float] = {}
         for job_id in dict.fromkeys(job_ids or [""]):
             nodes = [answer for _, answer in self._nodes.ask(view, ListTasks(job_id=job_id))]

@@ -12,7 +12,7 @@ const LANES = [["50", "50"], ["200", "200"], ["1000", "1,000"]];
 /** In the order of drawing, with the top and the height as fractions of a lane. */
 const KINDS = [
   ["running", "Running", 0.15, 0.7],
-  ["repeated", "Repeated", 0.15, 0.7],
+  ["repeated", "Repeated", 0.15, 0.5],
   ["lost", "Lost or failed", 0, 1],
   ["waiting", "Waiting in get or wait", 0.15, 0.5],
   ["fetching", "Fetching arguments", 0.15, 0.5],
@@ -106,7 +106,7 @@ function lane(each, stream) {
   return described.get(each).element;
 }
 
-function describeLane({ node_id, hostname, pid, actor_id, class_name, spans }, { start_s, end_s }) {
+function describeLane({ node_id, hostname, pid, actor_id, class_name, spans }, { start_s, end_s, lanes }) {
   const period = Math.max(end_s - start_s, 1e-6);
   const extent = ([from, to], width) => {
     const size = Math.max(WIDTH_MIN_PX, (width * (to - from)) / period);
@@ -156,10 +156,11 @@ function describeLane({ node_id, hostname, pid, actor_id, class_name, spans }, {
 
   const totals = KINDS.filter(([kind]) => spans[kind].length).map(([kind, label]) =>
     `${label}: ${count(sum(spans[kind].map((span) => span[3])), "time")}, ${duration(sum(spans[kind].map((span) => span[2])))}`);
+  const sharesHost = !hostname || lanes.some((other) => other.hostname === hostname && other.node_id !== node_id);
   const link = actor_id ? href("actors", actor_id) : href("tasks", "", { node_id, worker_pid: pid });
   return h("div.lane", { key: `${node_id} ${pid}` },
     h("div.lane-label",
-      h("a.quiet.line", { href: href("nodes", node_id), title: `${hostname}, node ${shortId("nodes", node_id)}` }, hostname || shortId("nodes", node_id)),
+      h("a.quiet.line", { href: href("nodes", node_id), title: `${hostname}, node ${shortId("nodes", node_id)}` }, sharesHost && `${node_id.slice(0, 4)} `, hostname),
       h("a.line", { href: link, title: `Process ${pid}` }, class_name ?? `pid ${pid}`)),
     h("canvas", {
       role: "img", "aria-label": totals.join(". "), ...zoomHandlers({ start_s, end_s }, point, open),

@@ -78,7 +78,7 @@ export function usageTables(data, job_id, step = 10) {
       title: "Functions",
       data: data && { rows: data.functions, total: data.functions_total },
       key: (row) => row.name,
-      none: ["No functions", "A function appears here once one of its tasks has started."],
+      none: ["No functions", "A function appears here once its tasks have run for about 50 ms."],
       step,
       columns: [
         column("Function", "name", (name) => (isFunction(name) ? h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)) : clamped(name)), "name"),
