@@ -6,6 +6,7 @@ Work is held only if all of this is true:
 - The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
 - Its own pipeline has a real part in that. So other pipelines pass.
 - Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
+- Waiting can free something: not all of the pipeline's started work ends at a task that needs this result too.
 - Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
 A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
@@ -132,7 +133,7 @@ class Backpressure:
     def _count_output(self, task: TaskRecord, pipeline: Pipeline) -> None:
         room = task.cls.room
         size_bytes = max(1, task.function.output_bytes)
-        pipeline.producers += 1
+        pipeline.producers[task] = None
         self.outputs[task] = _Count(pipeline, size_bytes, {room[0].node_id: size_bytes} if room else {})
         self._add(self.outputs[task], 1)
 
@@ -172,7 +173,7 @@ class Backpressure:
             self._add(count, -1)
             self._on_changed(count.pipeline)
         if (count := self.outputs.pop(task, None)) is not None:
-            count.pipeline.producers -= 1
+            del count.pipeline.producers[task]
             self._add(count, -1)
             self._on_changed(count.pipeline)
 
@@ -254,6 +255,8 @@ class Backpressure:
 
     def _is_fed(self, pipeline: Pipeline, producer: TaskRecord | None) -> bool:
         """Whether the consumer loses less by going without this producer, or a source, than a spill would cost."""
+        if producer is not None and self._is_needed_first(pipeline, producer):
+            return False
         is_quick = producer is None or _is_quick(producer, producer.function.output_bytes)
         if is_quick and pipeline.producers:
             return True
@@ -270,6 +273,17 @@ class Backpressure:
             elif is_quick and (self._ends_soon(reader, pipeline) or not reader.cls.resources):
                 return True
         return False
+
+    def _is_needed_first(self, pipeline: Pipeline, producer: TaskRecord) -> bool:
+        """Whether the pipeline frees no space before this producer has run, as in the first half of a small shuffle."""
+        gatherer = self.consumers.gatherer_of(producer)
+        started = chain(pipeline.readers, pipeline.producers)
+        return gatherer is not None and all(
+            self.consumers.gatherer_of(task) is gatherer and not self._frees_space(task) for task in started
+        )
+
+    def _frees_space(self, task: TaskRecord) -> bool:
+        return task in self.inputs and 2 * task.function.output_bytes < self.inputs[task].size_bytes
 
     def _ends_soon(self, reader: TaskRecord, pipeline: Pipeline) -> bool:
         """A function that has not been measured counts as quick until its oldest task has shown otherwise."""
@@ -293,10 +307,8 @@ class Backpressure:
         if consumer is None:
             return False
         pipeline = self._pipeline_of(consumer)
-        output_bytes = task.function.output_bytes
-        frees_space = task in self.inputs and 2 * output_bytes < self.inputs[task].size_bytes
         is_behind_others = not was_released and bool(pipeline.throttled) and pipeline.rank >= rank
-        if not frees_space and (is_behind_others or self._must_wait(task, pipeline)):
+        if not self._frees_space(task) and (is_behind_others or self._must_wait(task, pipeline)):
             self._tasks.park(task, THROTTLED, Hold.UNREAD_RESULTS.value)
             if was_released:  # It stays ahead of the others, because an actor reads their results in order.
                 rank = rank[0], rank[1] + 1

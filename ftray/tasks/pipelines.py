@@ -74,8 +74,8 @@ class Pipeline(TaskQueue):
         self.sources: dict[Source, None] = {}
         """The sources that are paused for this pipeline."""
         self.readers: dict[TaskRecord, None] = {}
-        self.producers = 0
-        """The number of producers that have been let through, and have not ended."""
+        self.producers: dict[TaskRecord, None] = {}
+        """The producers that have been let through, and have not ended."""
         self.released: TaskRecord | None = None
         """The last throttled task that was let through although the store was full."""
         self.size_bytes = 0
@@ -163,6 +163,18 @@ class Consumers:
         if reader.actor is not None:
             return Consumer(actor=reader.actor)
         return Consumer(function=reader.function.function_id)
+
+    def gatherer_of(self, task: TaskRecord) -> TaskRecord | None:
+        """The task at which this one's results will wait for others. None if a stage before it may free their space."""
+        size_bytes = task.function.output_bytes
+        for _ in range(STAGES_MAX):
+            reader = self._next_stage(task)
+            if reader is None or reader.deps_left > 1:
+                return reader
+            if 2 * reader.function.output_bytes < size_bytes:
+                break
+            task = reader
+        return None
 
     def feeds_tasks(self, task: TaskRecord) -> bool:
         return any(entry.submitted for entry in self._results(task))

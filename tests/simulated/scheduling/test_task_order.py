@@ -381,3 +381,26 @@ def test_a_failure_reaches_the_end_of_a_long_chain(cluster):
         ref = copy.remote(ref)
     with pytest.raises(ValueError, match="load"):
         get(ref)
+
+
+@simulated(nodes=2, cpus=1, store_bytes=12_000_000)
+def test_both_nodes_work_on_a_small_shuffle_that_fills_their_stores(cluster):
+    side = 8
+    block_bytes = 24_000_000 // side
+    step_s = 0.025
+
+    @ftray.remote
+    def make():
+        time.sleep(step_s)
+        return bytes(block_bytes)
+
+    @ftray.remote(num_returns=side, max_retries=0)  # Without retries each piece is an object, as large ones are.
+    def cut(block):
+        time.sleep(step_s)
+        return [bytes(len(block) // side)] * side
+
+    get([started_at.remote() for _ in range(40)])
+    began = time.monotonic()
+    ranges = zip(*[cut.remote(make.remote()) for _ in range(side)])
+    assert get([first.remote(*pieces) for pieces in ranges]) == [0] * side
+    assert time.monotonic() - began < 2 * side * step_s  # One node alone would sleep so long.
