@@ -73,6 +73,8 @@ SMALL_ITEMS_MAX = 16
 """Containers up to this length are checked for plain contents. Above it, the general pickler costs little more."""
 
 _HEAD = Struct("<BBHIQ")
+_HEAD_OF_ONE = Struct(f"{_HEAD.format}Q")
+"""The head with the length of a single buffer."""
 _SCALARS = frozenset((type(None), bool, int, float, str))
 _PLAIN = _SCALARS | {bytes}
 _BYTES_LIKE = frozenset((bytes, bytearray))
@@ -129,6 +131,10 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
 
     def to_bytes(self) -> bytes:
         """The packed form; without buffers the pickle itself, not a copy."""
+        if len(self.buffers) == 1:  # An array, of which a shuffle has thousands.
+            (buffer,) = self.buffers
+            head = _HEAD_OF_ONE.pack(PACKED, self.is_cached, 0, 1, len(self.inband), buffer.nbytes) + self.inband
+            return b"".join((head, bytes(-len(head) % ALIGNMENT_BYTES), buffer))
         return b"".join(self.chunks()) if self.buffers else self.inband
 
     def chunks(self) -> list[bytes | memoryview]:

@@ -7,6 +7,7 @@ gets the right value, and the reference inside keeps the container. The runtime 
 
 from __future__ import annotations
 
+from functools import lru_cache
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -16,8 +17,13 @@ START: Final = (
     b"\x80\x04cftray.serialization.codec\ndeserialize\nc_operator\ngetitem\ncftray\nget\n"
     b"cftray.worker.pickler\nload_ref\nC" + bytes([OBJECT_ID_BYTES])
 )
+HEADS_MAX: Final = 2_048
+"""Each reader of a shuffle needs a pointer into each container, so their heads are cached."""
 _OWNER_AT: Final = len(START) + OBJECT_ID_BYTES + 2
 _TAIL = Struct("<cI5sI2s")
+_PLACE = Struct("<xI5xI2x")
+"""The index and the size in `_TAIL`."""
+_CONTAINER = Struct(f"{len(START)}x{OBJECT_ID_BYTES}s")
 
 
 class Slice(NamedTuple):
@@ -26,6 +32,7 @@ class Slice(NamedTuple):
     size: int
 
 
+@lru_cache(maxsize=HEADS_MAX)
 def head_of(container_id: bytes, owner: bytes, endpoint: str) -> bytes:
     """What all pointers into one container begin with."""
     text = endpoint.encode()
@@ -42,8 +49,12 @@ def is_pointer(data: bytes | bytearray | memoryview) -> bool:
 
 
 def slice_in(data: bytes | bytearray | memoryview) -> Slice:
-    _, index, _, size, _ = _TAIL.unpack_from(data, len(data) - _TAIL.size)
-    return Slice(bytes(data[len(START) : _OWNER_AT - 2]), index, size)
+    return Slice._make(_CONTAINER.unpack_from(data) + place_in(data))
+
+
+def place_in(data: bytes | bytearray | memoryview) -> tuple[int, int]:
+    """The slice's index and size."""
+    return _PLACE.unpack_from(data, -_PLACE.size)
 
 
 def owner_in(data: bytes | bytearray | memoryview) -> tuple[bytes, str]:

@@ -44,7 +44,7 @@ class SpillFiles:
 
     def __init__(self, services: Services, directory: str, arena: Arena, on_done: Callable[[list[Done]], None]) -> None:
         self._services = services
-        self._directory = directory
+        self._prefix = os.path.join(directory, "")
         self._arena = arena
         self._on_done = on_done
         self._writes: deque[Job] = deque()
@@ -53,7 +53,7 @@ class SpillFiles:
         """Each queue includes the work in progress, and has a task while it is not empty."""
 
     def path(self, number: int) -> str:
-        return os.path.join(self._directory, str(number))
+        return f"{self._prefix}{number}"
 
     def submit(self, job: Job) -> None:
         """Queues a write (`job.file` is 0) or a read. A `Done` follows."""

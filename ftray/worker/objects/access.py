@@ -599,7 +599,7 @@ class ObjectAccess(StoreClient):
         self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True
     ) -> list[Any]:
         """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
-        values = list(map(deserialize, self._read_pointers(pointers, timeout_s, patient)))
+        values = _load_slices(self._read_pointers(pointers, timeout_s, patient))
         return values or [self.load_ready(object_id, timeout_s, patient) for object_id, _ in pointers]
 
     def _read_pointers(self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool) -> list[bytes]:
@@ -632,7 +632,7 @@ class ObjectAccess(StoreClient):
 
     def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
         """As `load_stored`. The caller holds the containers. Slices have no references."""
-        return list(map(deserialize, self._read_slices(slices, timeout_s, patient, lambda: False)))
+        return _load_slices(self._read_slices(slices, timeout_s, patient, lambda: False))
 
     def _read_slices(
         self, slices: list[Slice], timeout_s: float | None, patient: bool, are_replaced: Callable[[], bool]
@@ -682,9 +682,7 @@ class ObjectAccess(StoreClient):
         if data[0] == PACKED and type(data) is bytes:
             value = load_array(data)
             if value is None:
-                view = aligned(data)
-                value = deserialize(view, self.ref_loader(object_id) if b"ftray" in data else None)
-                note_array(view, value)
+                value = _load_new_layout(data, self.ref_loader(object_id) if b"ftray" in data else None)
             return value
         return self._load(object_id, data)
 
@@ -965,3 +963,25 @@ def _fetch_timeout(error: UnreadableError) -> GetTimeoutError:
         f"{len(error.why)} of the objects could not be fetched in time: {next(iter(error.why.values()))}. They are not "
         "known to be lost: call get again, or check the node with `ftray status`"
     )
+
+
+def _load_slices(slices: list[bytes]) -> list[Any]:
+    """Empties the list. Loading copies a slice, so each is dropped at once, and the next copy reuses its memory."""
+    slices.reverse()
+    return [_load_slice(slices.pop()) for _ in range(len(slices))]
+
+
+def _load_slice(data: bytes) -> Any:
+    """A slice has no references."""
+    if data[0] != PACKED:
+        return deserialize(data)
+    array = load_array(data)
+    return _load_new_layout(data, None) if array is None else array
+
+
+def _load_new_layout(data: bytes, on_ref: Callable[..., Any] | None) -> Any:
+    """Loads a packed value that `load_array` does not know, and teaches it the layout if the value is an array."""
+    view = aligned(data)
+    value = deserialize(view, on_ref)
+    note_array(view, value)
+    return value

@@ -70,7 +70,8 @@ class SliceRead:
         error, self._error = self._error, None
         if error is not None:
             raise error
-        return [self._found[container_id, index] for container_id, index, _ in self._slices]
+        found, self._found = self._found, {}
+        return [found[container_id, index] for container_id, index, _ in self._slices]
 
     def _missing_by_node(self) -> dict[bytes, list[Slice]]:
         """The slices that have not been read, each with the id of its container's current value."""

@@ -13,7 +13,7 @@ from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
-from ftray.serialization.pointers import head_of, is_pointer, pointer, slice_in
+from ftray.serialization.pointers import head_of, is_pointer, place_in, pointer
 from ftray.tasks.pipelines import BARRIER_ARGUMENTS
 from ftray.tasks.policy import OwnerPolicy
 from ftray.tasks.records import TaskRecord
@@ -147,7 +147,8 @@ class DependencyResolver:
             entry = self.entries[object_id]
             if entry.contains and entry.owner is None and entry.state is INLINE and is_pointer(entry.value):
                 assert not isinstance(position, tuple)
-                container_id, index, size = entry.contains[0], *slice_in(entry.value)[1:]
+                container_id = entry.contains[0]
+                index, size = place_in(entry.value)
                 deps[at] = ((position, index, size), container_id)
                 containers[container_id] = None
                 pieces.add(object_id)
