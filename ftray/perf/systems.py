@@ -58,6 +58,13 @@ class RunningSystem:
         return None
 
 
+class Plain(RunningSystem):
+    """No system, for a program that starts its own processes."""
+
+    def warm(self, modules: Sequence[str]) -> None:
+        pass
+
+
 class Ftray(RunningSystem):
     def __init__(self) -> None:
         self.api = importlib.import_module("ftray")
@@ -116,8 +123,10 @@ class Dask(RunningSystem):
 
 @contextmanager
 def started(name: str, store_bytes: int, **session: Any) -> Iterator[RunningSystem]:
-    """Starts "ftray", "nodes" (a cluster of ftray), "ray" or "dask". `session` has arguments of `init`."""
-    if name == "dask":
+    """Starts "ftray", "nodes" (a cluster of ftray), "ray", "dask" or "plain". `session` has arguments of `init`."""
+    if name == "plain":
+        yield Plain()
+    elif name == "dask":
         from distributed import Client, LocalCluster
 
         # Dask's scheduler serves HTTP even without a dashboard.

@@ -136,23 +136,32 @@ def groupby(run: Run) -> None:
 # --- many small partitions -------------------------------------------------------------------------------------------
 
 
-def make_series(run: Run, seed: int) -> tuple[dd.DataFrame, int]:
-    """Dask's example data for 200 days, with a partition for each day and a row for each second, and its length."""
-    days = run.scaled(200)
+def make_series(run: Run, seed: int, days: int = 200, step_s: int = 1) -> tuple[dd.DataFrame, int]:
+    """Dask's example data with a partition for each day and a row for each step, and its length."""
+    days = run.scaled(days)
     start = pd.Timestamp("2000-01-01")
-    frame = timeseries(start, start + pd.Timedelta(days=days), freq="1s", partition_freq="1D", seed=seed)
-    return frame.reset_index(), days * 86_400
+    frame = timeseries(start, start + pd.Timedelta(days=days), freq=f"{step_s}s", partition_freq="1D", seed=seed)
+    return frame, days * 86_400 // step_s
 
 
-def series_shuffle(run: Run) -> None:
+def series_shuffle(run: Run, **shape: int) -> None:
     with measured(run):
-        frame, rows = make_series(run, 1)
-        found = frame.shuffle("id").map_partitions(len).compute().sum()
+        frame, rows = make_series(run, 1, **shape)
+        found = frame.reset_index().shuffle("id").map_partitions(len).compute().sum()
     check("rows", found, rows)
 
 
 def series_join(run: Run) -> None:
     with measured(run):
         (left, rows), (right, _) = make_series(run, 1), make_series(run, 2)
-        found = left.merge(right, on="timestamp").map_partitions(len).compute().sum()
+        found = left.reset_index().merge(right.reset_index(), on="timestamp").map_partitions(len).compute().sum()
+    check("rows", found, rows)
+
+
+def series_index_join(run: Run) -> None:
+    """The partitions are aligned, so no row moves."""
+    with measured(run):
+        left, rows = make_series(run, 1)
+        right, _ = make_series(run, 2)
+        found = left.merge(right, left_index=True, right_index=True).map_partitions(len).compute().sum()
     check("rows", found, rows)

@@ -73,6 +73,18 @@ def _sort(side: int) -> Row:
     )
 
 
+def _sort_beside_files(side: int) -> Row:
+    files = System("files", "plain", program="sort:sort_with_files")
+    return replace(
+        _sort(side),
+        name=f"sort-{side}-files",
+        systems=(FTRAY, files),
+        targets=[within(1.3, files.label)],
+        group="files",
+        default=False,
+    )
+
+
 def _large_sort(side: int, large_side: int) -> Row:
     tenth = System("tenth", OURS, arguments=_sort(side).arguments)
     return _row(
@@ -89,6 +101,10 @@ def _large_sort(side: int, large_side: int) -> Row:
 
 def _collection(function: str, title: str) -> Row:
     return _on_dask(function, title, f"dask_collections:{function}", group="collections")
+
+
+def _series(name: str, function: str, title: str, **shape: int) -> Row:
+    return replace(_collection(function, title), name=name, arguments=shape, group="series", default=False)
 
 
 def _query(number: int) -> Row:
@@ -136,6 +152,8 @@ ROWS = (
     _scheduling("two_jobs", "the shares of two busy jobs", Target(0.55, figure="larger_share"), num_cpus=8),
     _sort(40),
     _sort(300),
+    _sort_beside_files(40),
+    _sort_beside_files(300),
     _large_sort(40, 400),  # The blocks keep their size, because each of 40 would be larger than the store.
     _large_sort(300, 300),
     _collection("halves", "halves of a 3.2 GB array, compared"),
@@ -145,6 +163,9 @@ ROWS = (
     _collection("series_shuffle", "shuffle of time series, 200 partitions"),
     _collection("join", "join, 40 partitions"),
     _collection("series_join", "join of time series, 200 partitions"),
+    _series("series-index-join", "series_index_join", "join of time series on their index, 200 partitions"),
+    _series("series-shuffle-30", "series_shuffle", "shuffle of time series, 30 partitions", days=30),
+    _series("series-shuffle-400", "series_shuffle", "shuffle of 400 partitions of 1,440 rows", days=400, step_s=60),
     *map(_query, QUERIES),
     *map(_query_with_node_killed, QUERIES),
     _task_overhead("in-flight", "200,000 empty tasks", "overheads:in_flight"),
