@@ -30,6 +30,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | the query `announce_stop` | its refusal | drivers are not told when its heads stop the cluster |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | bundles of a pool | 0 as the third field of the reply to `setup` | its workers get each batch in a call of its own |
+| packed rows in Dask's shuffles | no answer to `release` | a computation that starts beside it uses Dask's own tasks |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
 | `CollectGarbage.only_if_idle` | | it asks for collections while other work advances |

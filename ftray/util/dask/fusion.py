@@ -7,17 +7,18 @@ Rules
 - A result that is only cut into pieces is not stored. Its task returns the pieces.
 - A task joins its readers if they all run as one, and no parallelism is lost: it is their only input, or they are steps
   of one partition and there are enough partitions for all CPUs.
-- Requested keys, the steps of a disk shuffle, and tasks with different options stay apart.
+- Requested keys and tasks with different options stay apart. A task that returns shards is the last of its group.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, NamedTuple
 
-from ftray.util.dask.graph import Key, Node, calls_in
+from ftray.util.dask.graph import Key, Node, calls_in, layer_of, readers_in
+from ftray.util.dask.shards import ShuffleStep
 
 CUTTERS = frozenset(("getitem", "shuffle_group_get", "_shuffle_group_get"))
 CUTTER_PACKAGES = frozenset(("_operator", "dask", "dask_expr"))
@@ -48,15 +49,13 @@ class Fused(NamedTuple):
 
 def fuse(graph: dict[Key, Node], wanted: Collection[Key], kinds: Mapping[Key, int], cpus: float) -> None:
     """Changes the graph in place. Only tasks in `kinds` are joined, and only with those of the same kind."""
-    readers: dict[Key, list[Key]] = defaultdict(list)
-    for key, node in graph.items():
-        for need in node.needs:
-            readers[need].append(key)
+    readers = readers_in(graph)
     try:
         order = list(TopologicalSorter({key: node.needs for key, node in graph.items()}).static_order())
     except CycleError:
         return  # `order_of` reports it
     inner = {key for key in kinds if all(kinds.get(each) == kinds[key] for each in readers[key])}.difference(wanted)
+    inner.difference_update(key for key, node in graph.items() if node.shuffle and node.shuffle.writes)
     cut = _cut_results(graph, readers, inner)
     pieces = {piece for each in cut.values() for piece in each}
     joinable = inner.difference(cut, pieces)
@@ -80,8 +79,8 @@ def _join_readers(
     graph: dict[Key, Node], readers: Mapping[Key, list[Key]], joinable: list[Key], kinds: Mapping[Key, int], cpus: float
 ) -> dict[Key, Key]:
     """Maps each task that joins its readers to the last task of its fused group. `joinable` is in topological order."""
-    widths = Counter(map(_layer, kinds))
-    inputs = {key: Counter(_layer(need) for need in graph[key].needs if _is_computed(graph[need])) for key in kinds}
+    widths = Counter(map(layer_of, kinds))
+    inputs = {key: Counter(layer_of(need) for need in graph[key].needs if _is_computed(graph[need])) for key in kinds}
 
     def keeps_parallelism(key: Any, reader: Any) -> bool:
         if len(readers[key]) == 1 == inputs[reader].total():
@@ -97,19 +96,21 @@ def _join_readers(
 
 
 def _replace_with_fused(graph: dict[Key, Node], earlier: list[Key], last: Key, pieces: tuple[Key, ...]) -> None:
-    steps = [Step(key, (node := graph.pop(key)).run, node.needs) for key in (*earlier, last, *pieces)]
-    made = {step.key for step in steps}
+    steps = []
+    shuffle = ShuffleStep()
+    for key in (*earlier, last, *pieces):
+        node = graph.pop(key)
+        own = node.shuffle or ShuffleStep()
+        shuffle.include(own)
+        steps.append(Step(key, node.run, (*node.needs, *own.stores)))
+    made = {step.key for step in steps}.union(shuffle.stores)
     needs = tuple(dict.fromkeys(need for step in steps for need in step.needs if need not in made))
-    graph[last] = Node(needs, Fused(steps, pieces))
+    graph[last] = Node(needs, Fused(steps, pieces), shuffle=shuffle if shuffle.stores else None)
     graph.update((key, Node((last,), is_piece=True)) for key in pieces)
 
 
 def may_fuse(key: Key, node: Node) -> bool:
-    return type(key) is tuple and len(key) > 1 and node.run is not None and node.shuffle is None and not node.internal
-
-
-def _layer(key: Key) -> Key:
-    return key[0] if type(key) is tuple and key else key
+    return type(key) is tuple and len(key) > 1 and node.run is not None and not node.internal
 
 
 def _is_computed(node: Node) -> bool:
@@ -117,10 +118,11 @@ def _is_computed(node: Node) -> bool:
 
 
 def _is_only_cut(graph: Mapping[Key, Node], readers: list[Key]) -> bool:
-    return len(readers) > 1 and len(set(map(_layer, readers))) == 1 and all(_cuts(graph[key]) for key in readers)
+    return len(readers) > 1 and len(set(map(layer_of, readers))) == 1 and all(_cuts(graph[key]) for key in readers)
 
 
 def _cuts(node: Node) -> bool:
     function, _ = next(calls_in(node.task), (None, ()))
     package = str(getattr(function, "__module__", "")).partition(".")[0]
-    return len(node.needs) == 1 and package in CUTTER_PACKAGES and getattr(function, "__name__", "") in CUTTERS
+    has_one_input = len(node.needs) == 1 and node.shuffle is None
+    return has_one_input and package in CUTTER_PACKAGES and getattr(function, "__name__", "") in CUTTERS

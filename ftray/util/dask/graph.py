@@ -10,6 +10,7 @@ tasks, or from the user) is replaced by its value in the worker, as for any task
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -93,6 +94,19 @@ def order_of(graph: Mapping[Key, Node]) -> list[Key]:
     return sorted(graph, key=places.__getitem__)
 
 
+def readers_in(graph: Mapping[Key, Node]) -> dict[Key, list[Key]]:
+    """The keys that need each key."""
+    readers: dict[Key, list[Key]] = defaultdict(list)
+    for key, node in graph.items():
+        for need in node.needs:
+            readers[need].append(key)
+    return readers
+
+
+def layer_of(key: Key) -> Key:
+    return key[0] if type(key) is tuple and key else key
+
+
 def flat_keys(keys: Any) -> list[Key]:
     """Flattens nested lists of keys, without duplicates."""
     return list(dict.fromkeys(flatten(keys))) if isinstance(keys, list) else [keys]
@@ -126,13 +140,34 @@ def calls_in(task: Any) -> Iterator[tuple[Any, tuple[Any, ...]]]:
             ahead += part.values()
 
 
-def is_key(argument: Any, key: Key) -> bool:
-    """Whether an argument of a call refers to `key`, which is a tuple of strings."""
+def outer_call(task: Any) -> tuple[Any, tuple[Any, ...]]:
+    """The function and arguments of a task. The function is None if it is no task, or has keyword arguments."""
+    if convert_legacy_graph is not None and isinstance(task, Task):
+        return (None, ()) if task.kwargs else (task.func, task.args)
+    return (task[0], task[1:]) if type(task) is tuple and istask(task) else (None, ())
+
+
+def key_in(argument: Any) -> Key:
+    """The key of a collection, which is a tuple, that an argument of a call may refer to. Otherwise None."""
     if convert_legacy_graph is not None and isinstance(argument, Alias):
         argument = argument.target
     if convert_legacy_graph is not None and isinstance(argument, TaskRef):
         argument = argument.key
-    return type(argument) is tuple and all(type(each) is str for each in argument) and argument == key
+    return argument if type(argument) is tuple and argument and type(argument[0]) is str else None
+
+
+def keys_in_list(argument: Any) -> list[Key]:
+    """`key_in` for each item of an argument that is a list. It is empty for any other argument."""
+    if convert_legacy_graph is not None and isinstance(argument, Task):
+        if any(kind is list for kind in argument.kwargs.values()):  # Dask makes a list with a task that gets its type.
+            argument = list(argument.args)
+    return list(map(key_in, argument)) if type(argument) is list else []
+
+
+def is_key(argument: Any, key: Key) -> bool:
+    """Whether an argument of a call refers to `key`, which is a tuple of strings."""
+    found = key_in(argument)
+    return type(found) is tuple and all(type(each) is str for each in found) and found == key
 
 
 def literal(argument: Any) -> Any:

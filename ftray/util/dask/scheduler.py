@@ -4,7 +4,7 @@ Role: shell between Dask's scheduler interface and ftray's API. All tasks are su
 references to their dependencies as arguments. ftray runs each when they are ready, and moves values between workers.
 This process waits, and releases an intermediate result once it is ready and all its consumers are submitted, so it is
 freed with the last of them. Only the requested results are fetched.
-Steps of collections are joined first (`fusion.py`).
+Shuffles are rewritten first (`shuffle.py`, `frame_shuffles.py`), and steps of collections are joined (`fusion.py`).
 
 Rules: a task's original error is raised, with a note that names its key. The remaining tasks are cancelled.
 
@@ -26,6 +26,7 @@ from dask.diagnostics.progress import ProgressBar
 from dask.utils import key_split
 
 from ftray.api.cancel import cancel
+from ftray.api.cluster.admin_access import session_connection
 from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
@@ -36,12 +37,14 @@ from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
+from ftray.util.dask.frame_shuffles import frame_writers, pack_shuffles
 from ftray.util.dask.fusion import Fused, fuse, may_fuse
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
 from ftray.util.dask.inner_calls import is_lazy_partition, with_separate_calls
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
+from ftray.wire.node_queries import GetRelease
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.user_calls import run_separately
 
@@ -50,6 +53,7 @@ WATCH_MAX = 256
 NOTE = "in the Dask task "
 RECHUNK_THRESHOLD = 64
 """Dask rechunks in one pass up to this many pieces for each block. A piece costs little here, and a pass may spill."""
+RELEASE_TIMEOUT_S = 2.0
 
 
 def ftray_dask_get(
@@ -120,6 +124,14 @@ def run_fused(fused: Fused, needs: tuple[Any, ...], /, *values: Any) -> Any:
     return fused.run(dict(zip(needs, values)), _run_step)
 
 
+def run_fused_shuffling(fused: Fused, needs: tuple[Any, ...], step: ShuffleStep, /, *values: Any) -> Any:
+    """Computes fused tasks of which some take part in a shuffle, like `run_shuffling`."""
+    stores = step.open(values[len(needs) :])
+    result = fused.run(dict(zip(needs, values)) | stores, _run_step)
+    shards = step.close(stores)
+    return (result, *shards) if shards else result
+
+
 def _run_step(key: Any, /, *arguments: Any) -> Any:
     return run_separately(key, run_node, key, *arguments)
 
@@ -166,10 +178,21 @@ def _fuse(
 ) -> None:
     if dask.config.get("optimization.fuse.active", None) is False or options.get("timeout_s"):
         return
-    tasks = (key for key, node in graph.items() if may_fuse(key, node))
+    stages = frame_writers(graph) if dask.config.get("ftray.pack-shuffles", True) else []
+    packs = bool(stages) and not _has_previous_release()
+    if packs:
+        pack_shuffles(graph, stages, wanted)
+    tasks = (key for key, node in graph.items() if may_fuse(key, node) and (packs or node.shuffle is None))
     kinds = {key: id(annotated.get(key)) for key in tasks if not annotated.get(key, {}).get("timeout_s")}
     if len(kinds) > 1:
         fuse(graph, wanted, kinds, cluster_resources().get("CPU", 0.0))
+
+
+def _has_previous_release() -> bool:
+    """Whether a node may run the previous release, which refuses this query and cannot read packed rows."""
+    queries = [(node["Endpoint"], GetRelease()) for node in nodes() if node["Alive"]]
+    with session_connection(get_core()) as connection:
+        return any(reply.error for reply in connection.ask(queries, RELEASE_TIMEOUT_S))
 
 
 def _check_disk_shuffles(stores: list[Key]) -> None:
@@ -374,12 +397,12 @@ class _Run:
                 (self.refs if isinstance(known, ObjectRef) else self.data)[key] = known
                 self.callbacks.finished(key, known)
                 return
-        if node.shuffle is not None:
-            ref = self.submit_shuffling(key, node, node.shuffle, [around, *needs])
-        elif isinstance(fused := node.run, Fused):
-            made: Any = self.remote(key, run_fused, 1 + len(fused.pieces)).remote(fused, node.needs, *needs)
-            ref, *pieces = made if fused.pieces else [made]
-            self.pieces.update(zip(fused.pieces, pieces))
+        if isinstance(node.run, Fused) and node.shuffle is not None:
+            ref = self.submit_parts(key, node, run_fused_shuffling, [node.run, node.needs, node.shuffle, *needs])
+        elif isinstance(node.run, Fused):
+            ref = self.submit_parts(key, node, run_fused, [node.run, node.needs, *needs])
+        elif node.shuffle is not None:
+            ref = self.submit_parts(key, node, run_shuffling, [key, node.run, node.needs, node.shuffle, around, *needs])
         elif around is not None:
             ref = self.remote(key, run_watched).remote(key, node.run, node.needs, around, *needs)
         else:
@@ -392,14 +415,18 @@ class _Run:
         if not node.internal:
             self.callbacks.submitted(key)
 
-    def submit_shuffling(self, key: Key, node: Node, step: ShuffleStep, args: list[Any]) -> ObjectRef[Any]:
-        """Submits a task of a shuffle, and keeps each of its shards until all readers of it are submitted."""
+    def submit_parts(self, key: Key, node: Node, function: Any, args: list[Any]) -> ObjectRef[Any]:
+        """Submits a task that may take shards, and may return either shards or pieces after its result. These are kept
+        until all their readers are submitted."""
+        step = node.shuffle or ShuffleStep()
+        pieces = node.run.pieces if isinstance(node.run, Fused) else ()
         for shard in step.inputs():
             self.shard_users[shard] -= 1
             args.append(self.shards[shard] if self.shard_users[shard] else self.shards.pop(shard))
         outputs = step.outputs(key)
-        made: Any = self.remote(key, run_shuffling, 1 + len(outputs)).remote(key, node.run, node.needs, step, *args)
-        refs: list[ObjectRef[Any]] = made if outputs else [made]
+        made: Any = self.remote(key, function, 1 + len(outputs) + len(pieces)).remote(*args)
+        refs: list[ObjectRef[Any]] = made if outputs or pieces else [made]
+        self.pieces.update(zip(pieces, refs[1:]))
         self.shards.update((shard, ref) for shard, ref in zip(outputs, refs[1:]) if self.shard_users[shard])
         return refs[0]
 

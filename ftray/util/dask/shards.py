@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from ftray.serialization.codec import deserialize, dump_inband
 
-Chunks = dict[int, list[bytes]]
-"""The value of a shard: pickled lists or frames, by output partition."""
+Chunks = dict[int, list[Any]]
+"""The value of a shard, by output partition: pickled lists or frames, or the pieces that `frame_steps.py` makes."""
 
 
 class Shard(NamedTuple):
@@ -36,16 +36,23 @@ class MemoryStore:
                 self.received.setdefault(partition, []).extend(chunks)
 
     def append(self, data: Mapping[int, Any], **options: Any) -> None:
-        for partition, rows in data.items():
-            self.appended.setdefault(partition, []).append(dump_inband(rows))
+        self.append_chunks({partition: dump_inband(rows) for partition, rows in data.items()})
+
+    def append_chunks(self, chunks: Mapping[int, Any]) -> None:
+        for partition, chunk in chunks.items():
+            self.appended.setdefault(partition, []).append(chunk)
 
     def get(self, partition: int, **options: Any) -> Any:
-        chunks = [deserialize(each) for each in (*self.received.get(partition, ()), *self.appended.get(partition, ()))]
+        stored = (*self.received.get(partition, ()), *self.appended.get(partition, ()))
+        chunks = [deserialize(each) if type(each) is bytes else each for each in stored]
         if not chunks or isinstance(chunks[0], list):
             return [row for chunk in chunks for row in chunk]
         from dask.dataframe.dispatch import concat
 
-        return concat(chunks, uniform=True).copy()
+        from ftray.util.dask.packed_rows import unpacked
+
+        frame = concat(unpacked(chunks), uniform=True)
+        return frame.copy() if bytes in map(type, stored) else frame
 
     def drop(self) -> None:
         """Dask calls this when the task fails."""
@@ -73,6 +80,17 @@ class ShuffleStep:
     """One task's part in all shuffles: a fused task can read one and write the next."""
 
     stores: dict[Hashable, StoreAccess] = field(default_factory=dict)
+
+    @property
+    def writes(self) -> bool:
+        return any(access.buckets for access in self.stores.values())
+
+    def include(self, other: ShuffleStep) -> None:
+        """Adds the part of a task that is fused with this one. At most one of the two writes."""
+        for key, access in other.stores.items():
+            own = self.stores.setdefault(key, StoreAccess())
+            own.inputs = list(dict.fromkeys((*own.inputs, *access.inputs)))
+            own.buckets = own.buckets or access.buckets
 
     def inputs(self) -> list[Shard]:
         """The shards that the task takes, in the order that `open` expects."""

@@ -475,3 +475,24 @@ def test_checkpoints_and_kept_references_work_between_releases(
         folder = str(tmp_path / f"checkpoints-{node}")
         driver = cluster.python(release, node, "-c", KEEP_AND_CHECKPOINT, cluster.heads[0], folder, node)
         assert driver.communicate()[0].split() == [*["kept"] * 4, "1"]
+
+
+SHUFFLE_A_FRAME = """
+import sys
+import dask.datasets
+import ftray
+from ftray.util.dask import ftray_dask_get
+
+ftray.init(address=sys.argv[1])
+frame = dask.datasets.timeseries("2000-01-01", "2000-01-04", freq="1h")
+for method in ("tasks", "disk"):
+    print(frame.shuffle("id", shuffle_method=method).map_partitions(len).compute(scheduler=ftray_dask_get).sum())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_dask_frame_is_shuffled_by_workers_of_the_previous_release(previous: Path, cluster: MixedCluster) -> None:
+    pytest.importorskip("dask.dataframe")
+    wait_ready(cluster.start_only_head(previous))
+    assert cluster.python(ROOT, "head", "-c", SHUFFLE_A_FRAME, cluster.heads[0]).communicate()[0] == "72\n72\n"
