@@ -6,7 +6,7 @@ Work is held only if all of this is true:
 - The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
 - Its own pipeline has a real part in that. So other pipelines pass.
 - Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
-- Waiting can free something: not all of the pipeline's started work ends at a task that needs this result too.
+- Waiting can save a spill. It cannot if this and all started work lead to one task whose inputs exceed the budget.
 - Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
 A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
@@ -275,12 +275,14 @@ class Backpressure:
         return False
 
     def _is_needed_first(self, pipeline: Pipeline, producer: TaskRecord) -> bool:
-        """Whether the pipeline frees no space before this producer has run, as in the first half of a small shuffle."""
+        """Whether the pipeline must exceed its budget in any order, and frees no space before this producer has run.
+        That is so in the first half of a shuffle with too few blocks for a barrier."""
         gatherer = self.consumers.gatherer_of(producer)
+        budget_bytes = SHARE * self.stored.capacity_bytes
+        if gatherer is None or len(gatherer.deps) * producer.function.output_bytes <= budget_bytes:
+            return False
         started = chain(pipeline.readers, pipeline.producers)
-        return gatherer is not None and all(
-            self.consumers.gatherer_of(task) is gatherer and not self._frees_space(task) for task in started
-        )
+        return all(self.consumers.gatherer_of(task) is gatherer and not self._frees_space(task) for task in started)
 
     def _frees_space(self, task: TaskRecord) -> bool:
         return task in self.inputs and 2 * task.function.output_bytes < self.inputs[task].size_bytes
