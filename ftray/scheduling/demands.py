@@ -55,7 +55,9 @@ class _Demand(Struct, eq=False):
     want: int = 0
     priority: float = 0.0
     is_resent: bool = False
-    """Whether the priority has changed, so that unchanged levels are sent too."""
+    """Whether unchanged levels are sent too, as after a change of the priority."""
+    is_withdrawn: bool = False
+    """Whether a node has dropped its level by itself, because it could not set up the class."""
     too_small: tuple[bytes, ...] = ()
     """Nodes that lack the memory for its tasks."""
     failed_on: tuple[bytes, ...] = ()
@@ -149,6 +151,9 @@ class Demands:
         if priority != demand.priority:
             demand.priority = priority
             demand.is_resent = True
+        if count and demand.is_withdrawn:
+            demand.is_withdrawn = False
+            demand.is_resent = True
         if not count:
             demand.unfit.clear()
             self.awaiting.pop(key, None)
@@ -192,6 +197,7 @@ class Demands:
         self._unmet[key] = None
         if demand.starved_ms >= STARVED_MS or closed.issuperset(serving):
             demand.unfit.clear()
+            demand.is_withdrawn = True
             return False
         return True
 

@@ -95,6 +95,20 @@ def test_an_environment_is_tried_on_another_node_with_capacity():
     assert not demands.try_elsewhere(KEY, OTHER)
 
 
+def test_demand_after_a_failed_setup_is_sent_although_the_failed_worker_still_has_its_lease():
+    view = ClusterView(OWN)
+    view.report(OWN, {"CPU": 1.0}, {})
+    demands = Demands(view, lambda client, class_id: 1)
+    demands.declare(KEY, ResourceSet.of({"CPU": 1.0}))
+    demands.want(KEY, 1)
+    sent = demands.divide()
+    assert sent and not demands.try_elsewhere(KEY, OWN)
+    demands.want(KEY, 0)
+    assert not demands.divide()
+    demands.want(KEY, 1)
+    assert demands.divide() == sent
+
+
 @pytest.mark.parametrize(
     ("resources", "where", "waits"),
     [
