@@ -49,6 +49,13 @@ class TwoEnds(RuleBasedStateMachine):
             receiver.stream.hold(len(new))
             receiver.read += new
 
+    @rule()
+    def exchange(self) -> None:
+        """Gives a sender the time to use all that its receiver allows."""
+        for side in (0, 1, 0, 1):
+            self.pass_time(HEARTBEAT_MS)
+            self.transmit(side, 10**9)
+
     @rule(side=SIDES)
     def handle(self, side: int) -> None:
         end = self.ends[side]
@@ -85,9 +92,9 @@ class TwoEnds(RuleBasedStateMachine):
                 self.transmit(side, 10**9)
             self.pass_time(HEARTBEAT_MS)
         for sender, receiver in (self.ends, self.ends[::-1]):
-            assert receiver.read == sender.written
+            assert len(receiver.read) == len(sender.written) and sender.written.startswith(receiver.read)
             assert not sender.stream.backlog_bytes
 
 
 TestTwoEnds = TwoEnds.TestCase
-TestTwoEnds.settings = sequences()
+TestTwoEnds.settings = sequences(scale=2)

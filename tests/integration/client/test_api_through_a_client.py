@@ -12,7 +12,7 @@ from support.processes import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold_starts]
 
-QUICK = ("tasks/test_tasks", "actors/test_actor_features", "util/test_util_actor_pool")
+QUICK = ("tasks/test_tasks", "util/test_util_actor_pool")
 OTHERS = (
     "actors/test_actor_classes", "actors/test_actor_lifecycle", "actors/test_actors", "actors/test_cancel_calls",
     "actors/test_failed_actor_creation", "compat/test_ray_idioms", "durable/test_durable_actors",
@@ -20,7 +20,7 @@ OTHERS = (
     "objects/test_refcount", "tasks/test_arguments", "tasks/test_bad_input", "tasks/test_cancel", "tasks/test_context",
     "tasks/test_errors", "tasks/test_first_errors", "tasks/test_fixed_returns", "tasks/test_generators",
     "util/test_dask", "util/test_executor", "util/test_joblib", "util/test_util_completion", "util/test_util_pool",
-    "util/test_util_queue",
+    "util/test_util_queue", "actors/test_actor_features",
 )  # fmt: skip
 
 

@@ -151,7 +151,7 @@ class TestInOneSession:
         assert tunnel.connections == before + 1
 
     @pytest.mark.slow
-    @pytest.mark.waits
+    @pytest.mark.long
     def test_a_timeout_says_why_the_cluster_waits(self, tunnel: Tunnel) -> None:
         holder = new_journal(num_cpus=2)
         ftray.get(holder.pid.remote())
@@ -183,7 +183,9 @@ def test_a_client_is_told_why_it_is_refused(cluster: Cluster, tunnel: Tunnel, mo
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("cause", ["grace time of 0.2 s", "killed by signal 9", "its job was stopped"])
+@pytest.mark.parametrize(
+    "cause", ["grace time of 0.2 s", "killed by signal 9", pytest.param("its job was stopped", marks=pytest.mark.long)]
+)
 def test_the_end_of_a_session_is_explained_and_frees_everything(cluster: Cluster, tunnel: Tunnel, cause: str) -> None:
     settings = {"client_grace_ms": 200} if "grace" in cause else {}
     with client_of(cluster, tunnel.address, _system_config=settings):
