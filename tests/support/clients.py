@@ -41,7 +41,10 @@ ONLY_FOR_DRIVERS = {
         "test_tasks_read_and_return_large_arrays_without_a_copy",
         "test_zero_copy_views",
     ),
-    "a very short wait has no time to ask the cluster for its reason": ("test_a_long_wait_says_what_it_waits_for",),
+    "a very short wait has no time to ask the cluster for its reason": (
+        "test_a_long_wait_says_what_it_waits_for",
+        "test_a_timeout_says_what_is_awaited",
+    ),
 }
 """The API tests that cannot pass through a client, by reason. docs/reference/client.md lists what users may notice."""
 
