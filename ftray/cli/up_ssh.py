@@ -73,7 +73,7 @@ def show_up(answer: dict[str, Any]) -> None:
         ("First", f"source {shlex.quote(answer['env_file'])}"),
         ("Check its status", "ftray status"),
         ("Submit a job", dashboard and "ftray job submit --working-dir . -- python program.py"),
-        ("Use it from Python", "ftray.init()"),
+        ("Use it from Python", f'ftray.init("ftray://{answer["address"]}")'),
         (f"Or on {ready[0]['host']}", f"FTRAY_ADDRESS=auto {python} program.py"),
         ("Dashboard", dashboard and f"{dashboard} (`ftray dashboard` prints a login link)"),
         ("Remove it", f"ftray down -n {answer['name']}"),

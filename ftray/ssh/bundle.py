@@ -70,7 +70,7 @@ class Bundle:
                 self._python.update(_tree(entry, f"python/{sys.platlibdir}/{standard.name}"))
         own = {name: path for package in ("ftray", "chaos") for name, path in _tree(_ROOT / package, site)}
         self._files = self._python | own
-        for distribution in required_distributions(["ftray", *packages]):
+        for distribution in required_distributions(["ftray[profile]", *packages]):
             self._files.update(_installed_files(distribution, site))
         # The names of the other packages' files include their versions, but ftray may be a checkout that is edited.
         digest = xxhash.xxh3_64(sys.version.encode())
@@ -129,7 +129,7 @@ class Bundle:
 def required_distributions(requirements: Sequence[str]) -> list[metadata.Distribution]:
     """The installed packages with these names, such as `dask[array]`, and all that they need. Raises SshError.
 
-    A dependency that is not installed is one for another platform or Python, so only the markers of extras matter.
+    A dependency that is not installed is optional or for another platform, so only the markers of extras matter.
     """
     found: dict[str, metadata.Distribution] = {}
     todo = list(requirements)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
+import ssl
 import time
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,14 @@ DRAIN_MS = 27_000
 """The time that a node has after SIGTERM, as in `ftray.service`."""
 PARTIAL_AGE_S = 3600
 """An unfinished installation of this age has lost its command."""
+CA_BUNDLES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem")
+
+
+def _trust_variables() -> dict[str, str]:
+    """Lets tasks verify HTTPS with a copied OpenSSL, such as conda's, which looks for the CAs at its former place."""
+    defaults = ssl.get_default_verify_paths()
+    found = next(filter(os.path.isfile, CA_BUNDLES), None)
+    return {"SSL_CERT_FILE": found} if found and not (defaults.cafile or defaults.capath) else {}
 
 
 def listen_host(host: str) -> str:
@@ -118,7 +127,8 @@ class HostFolder:
         command = [node.software.python, "-P", "-m", "ftray.cli", "start", "--json"]
         command += ["--head"] if node.is_head else []
         command += [f"--{name}={value}" for name, value in (options | node.options).items()]
-        variables = {"FTRAY_STOP_DRAIN_MS": str(DRAIN_MS), **node.env, "FTRAY_SESSION_ROOT": self._session_root()}
+        variables = {"FTRAY_STOP_DRAIN_MS": str(DRAIN_MS), **_trust_variables(), **node.env}
+        variables["FTRAY_SESSION_ROOT"] = self._session_root()
         lines = [
             "# Starts this host's node. `ftray up` writes this file.",
             f"exec >{shlex.quote(str(self.start_output))} 2>&1",

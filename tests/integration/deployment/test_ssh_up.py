@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import secrets
@@ -45,6 +46,7 @@ def describe():
     import iniconfig
     return [os.getuid(), sys.version, os.environ["ODD"]]
 
+ftray.init(f"ftray://{os.environ['FTRAY_ADDRESS']}")
 print(json.dumps(ftray.get(describe.remote())))
 """
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -177,6 +179,29 @@ def test_a_third_host_brings_three_heads_and_changes_wait_for_a_restart() -> Non
         assert not team.up()["warnings"]
         code = "import ftray; ftray.init(); print([x['Labels']['rack'] for x in ftray.nodes() if x['Alive']])"
         assert "['7', '7', '7']" in team.connected(*FTRAY, "job", "submit", "--", "python", "-c", code)
+
+
+@pytest.mark.long
+def test_a_disk_that_fills_during_the_copy_a_lock_and_a_python_of_the_hosts() -> None:
+    with team_of("a") as team:
+        team.write_file("a")
+        team.hosts["a"].run("mount", "-t", "tmpfs", "-o", f"nr_inodes=200,uid={USER_ID}", "tmpfs", HOME)
+        assert "cannot be written" in team.up(exit_code=1)["hosts"][0]["error"]
+        folder = team.home("a") / ".ftray/team/a"
+        wait_for_none(lambda: list(folder.glob("releases/*")))
+        team.hosts["a"].run("mount", "-o", "remount,nr_inodes=100000", HOME)
+        assert outcomes(team.up()) == {"a": "started"}
+        with (folder / "lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            assert "is at work" in team.ftray("down", FILE, exit_code=1)["hosts"][0]["error"]
+
+        # A second cluster on the same host uses the first one's interpreter, and its removal leaves that cluster alone.
+        team.write_file("a", 'python = "~/.ftray/team/a/bin/python"\nnode_port = 7000')
+        file = file_on(team.laptop, FILE)
+        file.write_text(file.read_text().replace('"team"', '"other"'))
+        assert team.up()["address"] == "a:7000" and not list(team.home("a").glob(".ftray/other/a/releases"))
+        assert outcomes(team.ftray("down", FILE)) == {"a": "removed"}
+        assert count(team) == 1
 
 
 USER_SYSTEMD = f"""
