@@ -32,6 +32,7 @@ _SWITCHES = (
     "compare_attempts",
     "fence_leases",
     "follow_edited_modules",
+    "follow_redefinitions",
     "hint_at_kept_results",
     "hint_at_wasted_time",
     "owner_fate_sharing",
@@ -42,12 +43,14 @@ _SWITCHES = (
     "protect_results",
     "reorder_tasks",
     "report_unread_errors",
+    "send_project",
     "share_arguments",
     "share_leases",
     "stop_idle_workers",
     "throttle_producers",
     "verify_read_only",
     "warn_of_deadlocks",
+    "warn_of_package_versions",
     "warn_of_repeated_calls",
     "wait_for_devices",
     "watch_checkpoint_files",
@@ -182,6 +185,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The largest folder or file of a runtime environment, unpacked."""
     environment_bytes_max: int = 10 << 30
     """A node deletes unused runtime environment packages when the total size exceeds this."""
+    job_files_bytes_max: int = 10 << 30
+    """The size of the folders of finished jobs that a node keeps, and of the files that one `ftray job fetch` gets."""
+    job_files_keep_ms: int = 86_400_000
+    """How long a node keeps the files that a finished job has written into its working directory."""
     spill_threshold_percent: float = 80.0
     """Above this share of the object store, unpinned objects are written to disk in advance."""
     spill_bytes_max: int = 0
@@ -241,6 +248,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a placement group that has lost bundles never gives up its others for the repair of another group."""
     follow_edited_modules: int = 1
     """0: a notebook's workers are not replaced when a module is edited."""
+    follow_redefinitions: int = 1
+    """0: a notebook's remote functions and classes keep the helpers and variables that they had at their first call."""
+    send_project: int = 1
+    """0: drivers send neither their uv project nor their editable installations. A driver reads the variable too."""
+    warn_of_package_versions: int = 1
+    """0: a driver is not warned when a worker has another version of a package that its function uses."""
     watch_checkpoint_files: int = 1
     """0: the files that checkpointed tasks use are neither recorded nor checked, so an edit reruns nothing."""
     record_checkpoint_runs: int = 1

@@ -2,7 +2,8 @@
 
 Role: pure. The normal form is Ray's dict, with one logical line per entry of `packages`. Until the files are read
 (`raylet/runtime_envs/requirement_files.py`), `packages` may be a path instead. Reading adds two keys: `constraints`,
-the lines of `-c` files, and `variables`, the submitter's values of each `${NAME}`.
+the lines of `-c` files, and `variables`, the submitter's values of each `${NAME}`. The latter also has
+the uploaded packages of local archives (`sent_name`), because the previous release refuses further keys.
 
 Rule: no error of this module repeats a credential.
 
@@ -19,6 +20,7 @@ TOOLS = ("pip", "uv")
 INSTALL_OPTIONS = {"pip": "pip_install_options", "uv": "uv_pip_install_options"}
 WORKING_DIR = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
 """The variable that names the node's copy of `working_dir` in a requirement."""
+_SENT = "sent:"
 
 LINES_MAX = 10_000
 TEXT_CHARS_MAX = 4 << 20
@@ -151,6 +153,36 @@ def needs_working_dir(line: str) -> bool:
     else:
         paths = [target] if is_local(target := split_requirement(line)[1]) else []
     return WORKING_DIR in line or any("://" not in path and not path.startswith("/") for path in paths)
+
+
+def absolute_paths(tool: str, field: Mapping[str, Any]) -> list[str]:
+    """The files and folders outside `working_dir` that a field names, once its requirements files are read."""
+    paths = []
+    for line in lines_of(tool, field):
+        if line.startswith("-"):
+            paths += [each.value or "" for each in options_in_line(line) if each.name in PATH_OPTIONS]
+        else:
+            paths.append(split_requirement(line)[1].partition("#")[0])
+    return [path.removeprefix("file://") for path in paths if re.match(r"/|file:///|[A-Za-z]:[/\\]", path)]
+
+
+def sent_name(path: str) -> str:
+    """The name among a field's `variables` for the uploaded copy of a local archive. No variable can have it."""
+    return _SENT + path
+
+
+def sent_files(field: Mapping[str, Any]) -> dict[str, str]:
+    """The URIs of a field's uploaded archives, by `sent_name`."""
+    return {name: uri for name, uri in field.get("variables", {}).items() if name.startswith(_SENT)}
+
+
+def is_archive(path: str) -> bool:
+    return path.endswith(_ARCHIVES)
+
+
+def normal_name(name: str) -> str:
+    """A distribution's name in the form in which names are compared."""
+    return re.sub(r"[-_.]+", "-", name).lower()
 
 
 # --- credentials ------------------------------------------------------------------------------------------------------

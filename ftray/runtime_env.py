@@ -22,14 +22,24 @@ from typing import Any
 from ftray.exceptions import RuntimeEnvSetupError, UsageTypeError, did_you_mean
 from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE, parse_seed
 from ftray.ids import content_hash
-from ftray.requirements import HIDDEN, SECRET_NAME, TOOLS, VARIABLE, hide_credentials, normal_form, variables_in
+from ftray.requirements import (
+    HIDDEN,
+    SECRET_NAME,
+    TOOLS,
+    VARIABLE,
+    hide_credentials,
+    normal_form,
+    sent_files,
+    variables_in,
+)
 
 FIELDS = (
     "env_vars", "working_dir", "py_modules", "pip", "uv", "excludes", "worker_process_setup_hook", "config", "preload",
+    "py_executable",
 )  # fmt: skip
 LATER = frozenset(
     (
-        "conda", "py_executable", "container", "image_uri", "java_jars", "nsight", "rocprof_sys", "mpi", "plugins",
+        "conda", "container", "image_uri", "java_jars", "nsight", "rocprof_sys", "mpi", "plugins",
     )
 )  # fmt: skip
 """Ray's fields that this version does not support, listed for a clear error."""
@@ -44,6 +54,13 @@ HOOKS_VARIABLE = "FTRAY_SETUP_HOOKS"
 """Functions, as "module.function" with commas between, that a worker calls before `worker_process_setup_hook`. A job
 inherits this variable from its driver; a node does not."""
 
+PROJECT_VARIABLE = "FTRAY_PROJECT"
+"""The driver's project (`projects/description.py`)."""
+FILES_OWNER_VARIABLE = "FTRAY_FILES_OWNER"
+"""The supervisor of a submitted job, in hex. All drivers of that job share its copy of the uploaded files."""
+FOR_NODES = (PROJECT_VARIABLE, FILES_OWNER_VARIABLE)
+"""The entries of `env_vars` that ftray adds for nodes to read. Workers do not get them as variables."""
+
 SETUP = "the set-up of its runtime environment"
 """The `DeathCauseRecord.what` of an actor whose environment setup failed. Other releases compare its spelling."""
 
@@ -54,6 +71,9 @@ PRELOAD_MAX = 200
 """The most modules that `preload` names, and that a library server is asked for."""
 MODULE_NAME_BYTES_MAX = 200
 """The longest name of a module to preload."""
+
+COMMAND_CHARS_MAX = 8_000
+"""The longest `py_executable`."""
 
 SETUP_TIMEOUT_S = 600
 """The default of `config["setup_timeout_seconds"]`."""
@@ -113,6 +133,7 @@ class RuntimeEnv(dict[str, Any]):
       calls before any other user code.
     - `config`: `RuntimeEnvConfig`, or a dict.
     - `preload`: names of installed modules, which nodes import before they fork the workers.
+    - `py_executable`: the command that runs Python for the workers, such as `/opt/env/bin/python` or `uv run`.
 
     Fields that are None are omitted. Raises TypeError for an unknown field or a wrong type, ValueError for a wrong
     value, RuntimeEnvSetupError for a Ray field that this version does not support.
@@ -130,6 +151,7 @@ class RuntimeEnv(dict[str, Any]):
         worker_process_setup_hook: Any = None,
         config: Mapping[str, Any] | None = None,
         preload: Sequence[str] | None = None,
+        py_executable: str | None = None,
         **others: Any,
     ) -> None:
         others.pop("_ray_commit", None)  # Ray's job client adds it to `pip`
@@ -146,6 +168,7 @@ class RuntimeEnv(dict[str, Any]):
             "worker_process_setup_hook": _hook(worker_process_setup_hook),
             "config": None if config is None else _config(config),
             "preload": None if preload is None else _preloaded(preload),
+            "py_executable": None if py_executable is None else _command(py_executable),
         }
         super().__init__({name: value for name, value in given.items() if value is not None})
 
@@ -179,6 +202,7 @@ class RuntimeEnv(dict[str, Any]):
     def uris(self) -> list[str]:
         """The packages that the environment names."""
         named = [*self.get("py_modules", ()), self.get("working_dir", "")]
+        named += sent_files(self.get(self.installer, {})).values()
         return [each for each in named if isinstance(each, str) and PACKAGE_URI.fullmatch(each)]
 
     # Ray's accessors.
@@ -211,6 +235,10 @@ class RuntimeEnv(dict[str, Any]):
     def py_modules(self) -> list[Any]:
         """A copy of the field `py_modules`; empty if it is not set."""
         return list(self.get("py_modules", ()))
+
+    def py_executable(self) -> str | None:
+        """The field `py_executable`, or None."""
+        return self.get("py_executable")
 
     def working_dir_uri(self) -> str | None:
         """The field `working_dir`, or None."""
@@ -267,9 +295,14 @@ def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
 
 
 def without_hooks(environment: RuntimeEnv) -> RuntimeEnv:
-    """The environment as its user wrote it, without the `HOOKS_VARIABLE` that the job has inherited."""
-    variables = environment.env_vars()
-    if variables.pop(HOOKS_VARIABLE, None) is None:
+    """The environment as its user wrote it, without `HOOKS_VARIABLE` and `FOR_NODES`."""
+    return without_variables(environment, (HOOKS_VARIABLE, *FOR_NODES))
+
+
+def without_variables(environment: RuntimeEnv, names: Sequence[str]) -> RuntimeEnv:
+    """The environment without these entries of `env_vars`."""
+    variables = {name: value for name, value in environment.env_vars().items() if name not in names}
+    if variables == environment.env_vars():
         return environment
     return RuntimeEnv.of({**environment, "env_vars": variables or None})
 
@@ -290,8 +323,9 @@ def decode(text: str) -> RuntimeEnv:
 
 
 def has_installer(text: str) -> bool:
-    """Whether an encoded environment is valid and has `pip` or `uv` packages."""
-    return bool(_decode_or_empty(text).installer)
+    """Whether an encoded environment is valid and has `pip` or `uv` packages, or a project."""
+    environment = _decode_or_empty(text)
+    return bool(environment.installer) or PROJECT_VARIABLE in environment.env_vars()
 
 
 def has_preload(text: str) -> bool:
@@ -403,6 +437,21 @@ def _path(field: str, value: Any) -> str:
         if field == "working_dir" and match[2] != "zip":
             raise ValueError("working_dir: a wheel cannot be a working directory; put it into py_modules")
     return value
+
+
+def _command(value: Any) -> str | None:
+    import shlex  # Few programs need it.
+
+    if hasattr(value, "__fspath__"):
+        value = shlex.quote(str(value.__fspath__()))
+    if not isinstance(value, str):
+        raise UsageTypeError(f"py_executable must be a command as a string, not {value!r:.200}")
+    if len(value) > COMMAND_CHARS_MAX or re.search("[\0\ud800-\udfff]", value):
+        raise ValueError(f"py_executable must be text of at most {COMMAND_CHARS_MAX:,} characters")
+    try:
+        return value if shlex.split(value) else None
+    except ValueError as error:
+        raise ValueError(f"py_executable: {value!r} cannot be split into words ({error}): check its quotes") from None
 
 
 def _modules(value: Any) -> list[Any]:

@@ -60,7 +60,7 @@ PAGES = (
 
 INTERNAL = {
     "ftray.runtime_env": """merge without_hooks encode decode has_installer has_preload key_of expand redacted
-        is_module_name""",
+        is_module_name without_variables""",
     "ftray.chaos.checkers.exactly_once": "shown",
     "ftray.chaos.checkers.history": "clock counted",
     "AsyncResult": "abort deliver outcome",

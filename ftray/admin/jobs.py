@@ -23,7 +23,7 @@ from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import NAMESPACE
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, NodeRecord, NodeState, Table
 from ftray.ids import HEAD_RESOURCE
-from ftray.wire.node_queries import DeleteJobLogs
+from ftray.wire.node_queries import DeleteJobFiles, DeleteJobLogs
 from ftray.wire.text import is_text, visible
 
 FINISHED_MAX = 1_000
@@ -83,6 +83,19 @@ class JobTable:
         if self._driver(job_id) is None:
             raise not_found(job_id)
         raise ValueError(f"job {job_id} was not submitted but started with ftray.init(): use its own terminal")
+
+    def owner_of_files(self, job_id: str) -> tuple[str, bytes]:
+        """The name under which nodes keep a job's files, and the node that has run its entrypoint last, if any."""
+        job = self._lookup(job_id)
+        if job is None:
+            if (driver := self._driver(job_id)) is None:
+                raise not_found(job_id)
+            return driver.job_id.hex(), b""
+        if not (job.submission.request.runtime_env or {}).get("working_dir"):
+            if job.drivers:  # Its driver may have uploaded a folder.
+                return job.drivers[-1].job_id.hex(), b""
+            raise ValueError(f"job {visible(job_id)} has no folder of its own: submit it with a working_dir")
+        return job.submission.supervisor.hex(), job.attempts[-1].node_id if job.attempts else b""
 
     def stored(self, submission_id: str) -> Job | None:
         """The records as they are, even if the supervisor is dead."""
@@ -163,11 +176,16 @@ class JobTable:
         return True
 
     def delete(self, job_id: str) -> None:
-        """Deletes a finished job and its logs."""
+        """Deletes a finished job, its logs and its files."""
         job = self.get(job_id)
         if job.outcome is None:
             raise ValueError(f"job {visible(job_id)} has not finished, so it cannot be deleted: stop it first")
         self._delete([job])
+        if (job.submission.request.runtime_env or {}).get("working_dir"):
+            nodes = self._connection.read_all(Table.NODES, cached=True).values()
+            query = DeleteJobFiles(job.submission.supervisor.hex())
+            queries = [(node.endpoint, query) for node in nodes if node.state is NodeState.ALIVE]
+            self._connection.ask(queries, DELETE_LOGS_TIMEOUT_S)
 
     def prune(self, count_max: int = FINISHED_MAX) -> None:
         """Deletes the oldest finished jobs beyond the limits, and records written after their job's deletion."""

@@ -33,6 +33,7 @@ from ftray.api.calls.options import (
     resource_needs,
 )
 from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.redefinitions import Watch, watch_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.cluster.restarts import free_actor_name, warn_if_from_earlier_start
@@ -109,13 +110,14 @@ def method(*functions: Any, **options: Any) -> Any:
 class _Definition:
     """A plain class and its cached data, shared by all option sets of one remote class."""
 
-    __slots__ = ("cls", "exported", "facts", "statics")
+    __slots__ = ("cls", "exported", "facts", "statics", "watch")
 
     def __init__(self, cls: type) -> None:
         self.cls = cls
         self.exported: dict[bytes, FunctionInfo] = {}
         """Session -> the exported class."""
         self.facts: ClassFacts | None = None
+        self.watch: Watch | None = None
         self.statics: set[str] = set()
         """Names of static methods that were replaced."""
 
@@ -297,9 +299,10 @@ class ActorClass(Makes[T, P]):
     def _ftray_exported(self, core: Core) -> FunctionInfo:
         definition = self._ftray_definition
         info: FunctionInfo | None = definition.exported.get(core.runtime.worker_id)
-        if info is None:
+        if info is None or (definition.watch is not None and not definition.watch.is_current()):
             info, data = serialize_code(core, definition.cls, definition.cls.__name__)
             core.functions.export(info, data, droppable=True)
+            definition.watch = watch_of(definition.cls, core.runtime.config)
             definition.exported.clear()
             definition.exported[core.runtime.worker_id] = info
         return info

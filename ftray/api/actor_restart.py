@@ -122,5 +122,6 @@ def _environment(core: Core, old: str, own: Mapping[str, Any] | None) -> str:
     new = environment_of(core, own)
     if own is not None:
         return new
-    kept = {name: value for name, value in runtime_env.decode(old).items() if name not in CODE_FIELDS}
+    former = runtime_env.without_variables(runtime_env.decode(old), runtime_env.FOR_NODES)
+    kept = {name: value for name, value in former.items() if name not in CODE_FIELDS}
     return runtime_env.encode(runtime_env.merge(kept, runtime_env.decode(new)))

@@ -17,6 +17,7 @@ from ftray.api.calls.copies import check_nodes
 from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import check_task_options, resource_needs, retry_limits, return_count, task_options
 from ftray.api.calls.placing import Placing, is_placed, placing_of
+from ftray.api.calls.redefinitions import Watch, watch_of
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute
 from ftray.api.entry import get_core
@@ -67,6 +68,8 @@ class RemoteFunction(Runs[F]):
         """Session -> what it has exported; shared by all option sets of one function."""
         self._checkpointing: Submitter | None = None
         self._core: Core | None = None
+        self._watched: tuple[Core, Watch] | None = None
+        """Set instead of `_core` in a notebook, so that each call checks for redefinitions."""
         self._ftray_info: FunctionInfo
         self._num_returns: int
         self._arity: Arity
@@ -109,20 +112,22 @@ class RemoteFunction(Runs[F]):
 
     def _ftray_unbind(self) -> None:
         """Makes the next call read the job's environment again."""
-        self._core = None
+        self._core = self._watched = None
 
     def _ftray_redefine(self, function: Any) -> None:
         """Makes the next call export this function, as it is then."""
         self._function = self.__wrapped__ = function
         self._shared.clear()
-        self._core = None
+        self._ftray_unbind()
 
     def _ftray_bind(self, core: Core) -> None:
         """Exports the function and resolves its options, at its first call in a session.
 
         Raises SerializationError or ValueError.
         """
-        info, checkpointing = self._ftray_export(core)
+        if self._watched is not None and self._watched[0] is core and self._watched[1].is_current():
+            return
+        info, checkpointing, watch = self._ftray_export(core)
         config = core.runtime.config
         placing = self._placing
         if self._options.get("fallback_strategy"):
@@ -154,14 +159,15 @@ class RemoteFunction(Runs[F]):
         if checkpointing is not None:
             checkpointing.set_environment(environment)
         self._checkpointing = checkpointing
-        self._core = core
+        self._watched = None if watch is None else (core, watch)
+        self._core = core if watch is None else None
 
-    def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None]:
+    def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None, Watch | None]:
         """Exports the function unless another option set has. Also returns its submitter in a job with checkpoints."""
-        exported = self._shared.get(core.runtime.worker_id)
-        if exported is None:
+        exported = earlier = self._shared.get(core.runtime.worker_id, {})
+        if not exported or (exported[Watch] is not None and not exported[Watch].is_current()):
             self._shared.clear()
-            exported = self._shared[core.runtime.worker_id] = {}
+            exported = self._shared[core.runtime.worker_id] = {Watch: watch_of(self._function, core.runtime.config)}
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
             from ftray.checkpoints.api.functions import bind
@@ -172,12 +178,16 @@ class RemoteFunction(Runs[F]):
         if info is None:
             code = checkpointing.runner if checkpointing else self._function
             info, data = serialize_code(core, code, self._function.__name__)
-            core.functions.export(info, data, droppable=True)
-            if core.runtime.outbox is not None:
-                core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
-            info.first_site = call_site()
+            before: FunctionInfo | None = earlier.get(variant)
+            if before is not None and before.function_id == info.function_id:
+                info = before  # Nothing has changed, so its measurements still hold.
+            else:
+                core.functions.export(info, data, droppable=True)
+                if core.runtime.outbox is not None:
+                    core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
+                info.first_site = call_site()
             exported[variant] = info
-        return info, checkpointing
+        return info, checkpointing, exported[Watch]
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:

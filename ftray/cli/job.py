@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import os
+import re
 import shlex
 import sys
 import time
@@ -57,6 +58,7 @@ def command() -> None:
       ftray job submit --working-dir . -- python train.py
       ftray job submit --address http://head:8265 --no-wait -- python train.py    # with FTRAY_TOKEN set
       ftray job logs --follow ID
+      ftray job fetch --output results ID
     """
 
 
@@ -128,6 +130,13 @@ def _show_submitted(job: Answer) -> None:
 
 def _show_list(answer: Answer) -> None:
     show_rows("jobs", answer)
+
+
+def _show_fetched(answer: Answer) -> None:
+    for file in answer["files"]:
+        click.echo(f"{visible(os.path.join(answer['destination'], file['path']))} ({file['size_bytes']:,} bytes)")
+    if not answer["files"]:
+        click.echo("No node has a file that the job has written into its working directory.")
 
 
 def _output(texts: Iterable[str]) -> str:
@@ -310,6 +319,33 @@ def logs(connect: Callable[[], JobSubmissionClient], job_id: str, follow: bool) 
     return {"logs": _follow(client, job_id) if follow else _output([client.get_job_logs(job_id)])}
 
 
+@_job_command("fetch", _show_fetched)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(file_okay=False),
+    metavar="FOLDER",
+    help="Where to save the files; it replaces those of the same names.  [default: a folder named JOB_ID-files]",
+)
+@click.argument("job_id")
+@click.argument("paths", nargs=-1)
+def fetch(
+    connect: Callable[[], JobSubmissionClient], job_id: str, paths: tuple[str, ...], output: str | None
+) -> Answer:
+    """Download the files that a job has written into its working directory, from all nodes.
+
+    PATHS select files and folders in that directory. By default, each node keeps the files of finished jobs for a day,
+    and up to 10 GiB of them. One command gets at most 10 GiB, and 10,000 files from each node.
+    """
+    answer = connect().fetch_job_files(job_id, output or re.sub(r"[^\w-]", "_", job_id)[:60] + "-files", paths)
+    if answer["problems"]:
+        saved = f"; the other files are in {visible(answer['destination'])}" if answer["files"] else ""
+        failure = Failure(plain("; ".join(answer["problems"])) + saved)
+        failure.details = answer
+        raise failure
+    return answer
+
+
 @_job_command("stop", _show_status)
 @click.option(
     "--grace",
@@ -387,6 +423,6 @@ def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
 @yes_option
 @click.argument("job_id")
 def delete(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
-    """Delete a finished job and its logs."""
+    """Delete a finished job, its logs and its files."""
     client = confirmed(connect(), f"Delete the job {job_id!r} and its logs")
     return {"deleted": without_leader_wait(client).delete_job(job_id), "submission_id": job_id}

@@ -6,8 +6,9 @@ Role: shell. The client chooses the submission id, so a submission that is repea
 from __future__ import annotations
 
 import json
+import os
 import secrets
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -20,6 +21,7 @@ from ftray.config import Config
 from ftray.gcs.state.submissions import check_grace
 from ftray.ids import content_hash
 from ftray.jobs.details import JobDetails, JobStatus
+from ftray.jobs.fetching import fetch_files
 from ftray.runtime_env import RuntimeEnv
 
 FOLLOW_WAIT_S = 2
@@ -168,8 +170,21 @@ class JobSubmissionClient:
         return bool(self.transport.json("POST", _path(job_id) + "/stop", json=body)["stopped"])
 
     def delete_job(self, job_id: str) -> bool:
-        """Deletes a finished job and its logs."""
+        """Deletes a finished job, its logs and its files."""
         return bool(self.transport.json("DELETE", _path(job_id))["deleted"])
+
+    def fetch_job_files(
+        self, job_id: str, destination: str | os.PathLike[str], paths: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        """Downloads the files that the job has created or changed in its working directory, from all nodes, into the
+        folder `destination`. `paths` selects files and folders; the default is all. Existing files are replaced.
+
+        Returns a dict with `destination`, the `files` that were saved (`path`, `size_bytes` and `node_id`), and
+        `problems`, which has a sentence for whatever is missing. Raises ValueError for a path outside the job's folder.
+        """
+        _check_type("job_id", job_id, str, "a string")
+        _check_type("paths", paths, (list, tuple), "a list")
+        return fetch_files(self.transport, job_id, os.fspath(destination), [os.fspath(path) for path in paths])
 
     def get_job_logs(self, job_id: str) -> str:
         """The entrypoint's stdout and stderr so far, including what its tasks and actors printed."""

@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 
+from ftray.projects.discovery import UV_RUN_VARIABLE
 from ftray.runtime_env import THREAD_VARIABLES
 
 GUARD = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
@@ -29,6 +30,7 @@ def variables_for(
     `node` has the variables that the node started with, and `own` those of the job's `env_vars`.
     """
     variables = {"PYTHONUNBUFFERED": "1", **worker}
+    variables.pop(UV_RUN_VARIABLE, None)  # The node may have been started with `uv run`.
     for name in (*THREAD_VARIABLES, *(() if gpus else GPU_VARIABLES)):
         if name not in own:
             variables.pop(name, None)

@@ -31,7 +31,7 @@ from ftray.gcs.state.tables import JOB_ID_BYTES, Code, JobState, NodeRecord, Nod
 from ftray.jobs.requests import environment_of, resources_of
 from ftray.jobs.supervisor import JobSupervisor
 from ftray.jobs.uploads import Uploads, missing
-from ftray.runtime_env import PACKAGE_URI, encode
+from ftray.runtime_env import FILES_OWNER_VARIABLE, PACKAGE_URI, encode, merge
 from ftray.serialization.codec import dump_inband, serialize_function
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import ABSENT, DRIVER_NODE_LABEL, NODE_ID_LABELS, NOT_IN, LabelRule, Where
@@ -66,6 +66,8 @@ class JobSubmitter:
         request = submission.request
         connection = self._connection
         environment = environment_of(request, self._uploads.resolve)
+        if environment.has_working_dir():
+            environment = merge(environment, {"env_vars": {FILES_OWNER_VARIABLE: submission.supervisor.hex()}})
         rules = rules_of_selector(request.entrypoint_label_selector or {}, "entrypoint_label_selector")
         nodes = [node for node in connection.read_all(Table.NODES).values() if node.state is NodeState.ALIVE]
         heads = [node for node in nodes if node.endpoint in connection.head_endpoints]

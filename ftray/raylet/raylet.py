@@ -176,7 +176,7 @@ class Raylet:
         self.slices: SliceReads = SliceReads(services, peers, store, transfers)
         self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
-        environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
+        environments = self.environments = Environments(reactor, services, gcs, info.session_dir, clients)
 
         first_lease = lease_base(node_id) if info.address else 0
         scheduler = LeaseScheduler(info.resources, first_lease, lambda: reactor.config)
@@ -501,6 +501,9 @@ class Raylet:
         server.register(q.ReadJobLog, self.job_logs.on_read)
         server.register(q.DeleteJobLogs, self.job_logs.on_delete)
         server.register(q.OfferJobLogs, self.job_logs.on_offer)
+        server.register(q.ListJobFiles, self.environments.job_folders.on_list)
+        server.register(q.ReadJobFile, self.environments.job_folders.on_read)
+        server.register(q.DeleteJobFiles, self.environments.job_folders.on_delete)
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
@@ -595,6 +598,7 @@ class Raylet:
         self.processes.on_server_report.subscribe(self.preloading.on_report)
         self.preloading.on_spares_changed.subscribe(leases.dispatch_soon)
         self.jobs.on_job_ended.subscribe(self.preloading.on_job_ended)
+        self.jobs.on_job_ended.subscribe(self.environments.job_folders.on_job_ended)
         self.jobs.on_job_ended.subscribe(self.processes.on_job_ended)
         self.jobs.on_remote_job.subscribe(self.preloading.on_remote_job)
         self.supervisor.on_reaped.subscribe(partial(succession.handle, succession.owners.on_reaped))

@@ -43,7 +43,7 @@ from ftray.exceptions import FtrayError, SerializationError
 from ftray.ids import content_hash
 from ftray.serialization.arrays import aligned
 from ftray.serialization.diagnostics import explain, text_of
-from ftray.serialization.package_versions import describe_differences, trailer_for
+from ftray.serialization.package_versions import describe_differences, trailer_for, with_imports
 from ftray.serialization.pickler import (
     ValuePickler,
     context,
@@ -54,6 +54,7 @@ from ftray.serialization.pickler import (
     registered,
     set_default_ref_loader,
 )
+from ftray.serialization.reached_code import functions_of, modules_imported_by
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.user_signals import raised_by_handler
 
@@ -591,7 +592,7 @@ def deserialize_args(
 
 
 def serialize_function(function: Any) -> tuple[bytes, bytes]:
-    """Pickles a function or class: (bytes, their 16-byte hash). By reference if importable, by value in `__main__`.
+    """Pickles a function or class: (bytes, its 16-byte hash). By reference if importable, by value in `__main__`.
 
     References in its closure are pickled out of band. Raises SerializationError naming the closure variable, global or
     default that can't be pickled.
@@ -606,4 +607,5 @@ def serialize_function(function: Any) -> tuple[bytes, bytes]:
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
         what = f"{'class' if isinstance(function, type) else 'function'} {name}"
         raise explain([(what, function)], error, attempt) from error
-    return data, content_hash(data)
+    imported = [module for each in functions_of(function) for module in modules_imported_by(each)]
+    return with_imports(data, imported), content_hash(data)

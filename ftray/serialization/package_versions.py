@@ -1,12 +1,12 @@
-"""Records the writer's package versions in a pickle, and compares them when unpickling fails.
+"""Records the writer's package versions in a pickle, and compares them with the reader's.
 
 A pickle that refers to third-party packages gets a trailer after its STOP opcode, where unpicklers do not look:
 
     "name=version" entries separated by newlines (UTF-8), u16 length of that text, 2 magic bytes
 
 The trailer covers the packages of the modules that the pickle names, and those that these modules import at their top
-level. It is cached for each combination of modules, and only parsed after a failure. Nothing here imports a package
-or raises.
+level. It is cached for each combination of modules, and only parsed for a function or after a failure. Nothing here
+imports a package or raises.
 
 Rejected: publishing each process's packages in the GCS (a reader does not know which process wrote a value);
 `importlib.metadata` (importing it and scanning all distributions would delay the first task of each worker).
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from functools import lru_cache
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
@@ -51,21 +52,67 @@ def trailer_for(*modules: str) -> bytes:
         # Modules without a version are the user's own, and fail to import when a package that they use differs.
         if (name in modules or not version) and scanned < MODULES_SCANNED_MAX:
             ahead += sorted(_imported_by(name).difference(ahead))
-    text = "\n".join(f"{package}={version}"[:_TEXT_CHARS_MAX] for package, version in versions.items())
+    return _encoded(versions)
+
+
+def with_imports(pickled: bytes, modules: list[str]) -> bytes:
+    """Adds to a function's trailer the packages that it imports only when it runs."""
+    packages = dict.fromkeys(_package_of(name) for name in modules if _is_third_party(name))
+    added = {package: version for package in packages if (version := _version_on_path(package))}
+    if not added:
+        return pickled
+    trailer = _trailer_of(pickled)
+    return pickled[: len(pickled) - len(trailer)] + _encoded(added | _decoded(trailer))
+
+
+def other_versions(pickled: bytes) -> tuple[tuple[str, str, str], ...]:
+    """Each package of which this process is known to have another version, with the writer's version and that one."""
+    return _other_versions(_trailer_of(pickled))
+
+
+@lru_cache(maxsize=1024)
+def _other_versions(trailer: bytes) -> tuple[tuple[str, str, str], ...]:
+    found = []
+    for package, written in _decoded(trailer).items():
+        loaded = _loaded_version(package)
+        if loaded != written:  # A package's `__version__` may be spelled otherwise than its distribution's.
+            installed = _version_on_path(package)
+            if installed != written and (loaded or installed):
+                found.append((package, written, loaded or installed))
+    return tuple(found)
+
+
+def _version_on_path(package: str) -> str:
+    """The version of a package's distribution. It asks no import hook, which would take that for an import."""
+    file = _globals_of(package).get("__file__")
+    if file is None and "." not in package:
+        with suppress(Exception):  # Any path hook may fail.
+            file = getattr(PathFinder.find_spec(package), "origin", None)
+    return _installed_version(package, file) if isinstance(file, str) else ""
+
+
+def _trailer_of(pickled: bytes | bytearray | memoryview) -> bytes:
+    return bytes(pickled[-4 - int.from_bytes(pickled[-4:-2], "little") :]) if pickled[-2:] == MAGIC else b""
+
+
+def _decoded(trailer: bytes) -> dict[str, str]:
+    entries = [entry.partition("=") for entry in trailer[:-4].decode(errors="replace").split("\n")[:PACKAGES_MAX]]
+    return {package: version for package, _, version in entries if version}
+
+
+def _encoded(versions: dict[str, str]) -> bytes:
+    entries = list(versions.items())[:PACKAGES_MAX]
+    text = "\n".join(f"{package}={version}"[:_TEXT_CHARS_MAX] for package, version in entries)
     data = text.encode(errors="replace")
     return data + len(data).to_bytes(2, "little") + MAGIC if data else b""
 
 
 def describe_differences(pickled: bytes | bytearray | memoryview) -> str:
     """Sentences that name the packages in which the writer and this process differ; empty if none is known to."""
-    if pickled[-2:] != MAGIC:
-        return ""
-    length = int.from_bytes(pickled[-4:-2], "little")
     differences = []
-    for entry in bytes(pickled[-4 - length : -4]).decode(errors="replace").split("\n")[:PACKAGES_MAX]:
-        package, _, written = entry.partition("=")
+    for package, written in _decoded(_trailer_of(pickled)).items():
         here = _reader_version(package)
-        if written and here != written:
+        if here != written:
             differences.append(f"{package} (writer: {written}, reader: {here})")
     if not differences:
         return ""

@@ -20,6 +20,7 @@ from typing import Any
 
 from ftray.serialization.by_value import arrivals_of
 from ftray.serialization.codec import deserialize
+from ftray.worker.core import get_core
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
 
@@ -109,6 +110,7 @@ def _loaded(key: bytes, data: bytes) -> Callable[..., Any]:
     function = _functions.get((key, data))
     if function is None:
         made: Callable[..., Any] = deserialize(data)
+        get_core().functions.versions.on_loaded(made, data)
         initializer = _initialized.get(key)
         if callable(initializer):
             _share_globals(initializer, (made,))

@@ -344,6 +344,37 @@ class OfferJobLogs(StructQuery[dict[str, Ranges]]):
         return dict[str, Ranges]
 
 
+# --- the files that jobs have written (`raylet/runtime_envs/job_folders.py`) ------------------------------------------
+
+
+class ListJobFiles(NodeQuery["answers.JobFileList"]):
+    what = "job_files"
+    owner: HexId
+    paths: tuple[str, ...] = ()
+    """The files and folders to list. Empty means all."""
+
+
+class ReadJobFile(StructQuery[tuple[bytes, int, int]]):
+    """The answer has data from `offset`, the file's size, and its modification time in nanoseconds."""
+
+    what = "job_file_read"
+    uses_msgpack = True
+    owner: HexId
+    copy: HexId
+    path: str
+    offset: Position
+
+    @classmethod
+    def answer_type(cls) -> type[tuple[bytes, int, int]]:
+        return tuple[bytes, int, int]
+
+
+class DeleteJobFiles(NodeQuery[None]):
+    what = "job_files_delete"
+    changes_node = True
+    owner: HexId
+
+
 # --- log files, and the heads' copies of them (`archive.py`) ----------------------------------------------------------
 
 

@@ -20,3 +20,11 @@ def encode_path(path: str) -> str:
 def received(path: str) -> str:
     """The inverse of `encode_path`."""
     return os.fsdecode(bytes.fromhex(path[1:])) if path.startswith(_MARK) else path
+
+
+def parts_inside(path: str) -> list[str]:
+    """Splits a path that must stay inside a job's folder. Raises ValueError."""
+    parts = [part for part in path.split("/") if part not in ("", ".")]
+    if not parts or ".." in parts or path.startswith("/") or "\0" in path:
+        raise ValueError(f"{path!r:.200} is not a path inside the job's folder: give a relative one without '..'")
+    return parts

@@ -151,6 +151,13 @@ class JobLogPiece(TypedDict):
     size_bytes: int
 
 
+class JobFileList(TypedDict):
+    files: list[tuple[str, str, int]]
+    """The copy, path and size of each file."""
+    removed: str
+    """Why the node no longer has the job's files, if it has removed them."""
+
+
 class LogFiles(TypedDict):
     directory: str
     files: list[Row]

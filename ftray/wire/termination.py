@@ -24,7 +24,9 @@ _NODE = 0
 class TerminationFlags:
     """One byte for the node and one for each pid. The fork server writes, workers read."""
 
-    def __init__(self, fd: int = -1) -> None:
+    def __init__(self, fd: int = -1, forked_pid: int = 0) -> None:
+        self._forked_pid = forked_pid
+        """The process that the fork server knows, if a `py_executable` has started this worker as its child."""
         if fd >= 0:
             os.ftruncate(fd, _PID_LIMIT)
         self.fd = fd
@@ -41,7 +43,7 @@ class TerminationFlags:
     def should_exit(self) -> bool:
         """Called by a worker that got SIGTERM. Waits up to `SIGTERM_SPREAD_S` for the node to get one too."""
         deadline = system.monotonic() + SIGTERM_SPREAD_S
-        while not self._flags[system.getpid()]:
+        while not self._flags[self._forked_pid or system.getpid()]:
             if self._flags[_NODE]:
                 return False
             if system.monotonic() >= deadline:
@@ -64,6 +66,6 @@ def termination_flags() -> TerminationFlags:
     return _state.flags
 
 
-def attach_termination_flags(fd: int) -> None:
+def attach_termination_flags(fd: int, forked_pid: int = 0) -> None:
     """Keeps the flags in a file: a new one in the fork server, and the same one in a worker after `exec`."""
-    _state.flags = TerminationFlags(fd)
+    _state.flags = TerminationFlags(fd, forked_pid)

@@ -128,3 +128,51 @@ assert "workers keep the files that runtime_env has uploaded" in cell("ftray.shu
 assert "<a " not in html(session)
 """
     in_notebook(code, tmp_path)
+
+
+@pytest.mark.parametrize("follows", [1, 0])
+def test_redefinitions_reach_later_tasks_and_new_actors(tmp_path, follows):
+    code = f"""
+def check(code, new):
+    value, text = cell(code)
+    assert value == (new if {follows} else [1] * len(new)), (code, value, text)
+
+cell("import ftray; ftray.init(num_cpus=1, _system_config=dict(follow_redefinitions={follows}, idle_workers_extra=0))")
+cell("SIZES = [1]\\ndef inner(): return SIZES[0]\\ndef outer(): return inner()")
+cell("task = ftray.remote(lambda: outer()); named = task.options(name='x')")
+cell("parent = ftray.remote(lambda: ftray.get(task.remote()))")
+cell("@ftray.remote\\nclass Actor:\\n    def get(self): return outer()\\nold = Actor.remote()")
+ask = "ftray.get([task.remote(), named.remote(), parent.remote(), Actor.remote().get.remote(), old.get.remote()])"
+check(ask, [1] * 5)
+exported = cell("task._ftray_info")[0]
+check(ask, [1] * 5)
+assert cell("task._ftray_info")[0] is exported
+cell("SIZES[0] = 2")
+check(ask, [2, 2, 2, 2, 1])
+check("def inner(): return 10 * SIZES[0]\\n" + ask, [20, 20, 20, 20, 1])
+check("refs = []\\nfor SIZES in ([3], [4]): refs.append(task.remote())\\nftray.get(refs)", [30, 40])
+"""
+    in_notebook(code, tmp_path)
+
+
+def test_an_edited_project_is_sent_again(tmp_path):
+    code = """
+from ftray.api.startup import project_packing
+from ftray.cluster_utils import Cluster
+project_packing.witness_of = lambda times_ns: None  # The node uses a copy, as on another machine.
+for name in ("site-packages", "app"):
+    (folder / name).mkdir()
+    sys.path.append(str(folder / name))
+(folder / "site-packages" / "app.egg-link").write_text(str(folder / "app"))
+(folder / "app" / "mine.py").write_text("X = 1")
+with Cluster(heads=1, nodes=0, head_num_cpus=1) as cluster:
+    os.environ.update(cluster.environ)
+    cell("import ftray, mine; ftray.init()")
+    cell("look = ftray.remote(lambda name: (__import__(name).X, '/jobs/' in __import__(name).__file__))")
+    assert cell("ftray.get(look.remote('mine'))")[0] == (1, True)
+    for name in ("mine", "added"):
+        (folder / "app" / f"{name}.py").write_text("X = 22")
+        assert cell(f"ftray.get(look.remote({name!r}))")[0] == (22, True), shown.getvalue()
+    cell("ftray.shutdown()")
+"""
+    in_notebook(code, tmp_path)

@@ -111,7 +111,7 @@ def test_what_is_right_is_kept_and_copied() -> None:
     variables["A"] = "2"
     assert env["env_vars"] == {"A": "1"} and env["working_dir"] == "/x" and env["py_modules"] == ["/y", os]
     assert env.setup_timeout_s == float("inf")
-    assert set(env) == set(FIELDS) - {"pip", "uv"}
+    assert set(env) == set(FIELDS) - {"pip", "uv", "py_executable"}
     assert RuntimeEnv(working_dir=None, env_vars={}) == {"env_vars": {}}
     assert RuntimeEnv(worker_process_setup_hook=functools.partial(needs, 1)).has_settings
     assert RuntimeEnv(worker_process_setup_hook=print).has_settings  # written in C

@@ -221,11 +221,15 @@ def set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None, own_n
     if not own_node:
         runtime_env = _with_library_settings(runtime_env)
     runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE))
-    if not runtime_env:
-        return
-    from ftray.api.startup.packaging import environment_of
+    if runtime_env:
+        from ftray.api.startup.packaging import environment_of
 
-    environment = core.runtime.environment = environment_of(core, runtime_env)
+        core.runtime.environment = environment_of(core, runtime_env)
+    if not own_node:
+        from ftray.api.startup.project_sending import send_project
+
+        send_project(core, runtime_env)
+    environment = core.runtime.environment
     if environment and decode(environment).get("config", {}).get("eager_install", True):
         core.submitter.prepare_environment(environment)
 

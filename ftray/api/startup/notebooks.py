@@ -1,4 +1,4 @@
-"""Adapts a session to IPython: short tracebacks, hints after an interrupt, and edited modules.
+"""Adapts a session to IPython: short tracebacks, hints after an interrupt, redefinitions and edited modules.
 
 Role: shell, on IPython's events. `init` imports it only in an IPython shell, to which it stays attached.
 
@@ -14,7 +14,9 @@ from functools import partial
 from typing import Any
 
 from ftray import system
+from ftray.api.calls.redefinitions import begin_cell
 from ftray.api.display.tracebacks import format_uncaught, is_shortened
+from ftray.api.startup.project_sending import project_has_grown
 from ftray.api.startup.reloading import EditedModules, use_edited_code
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES
@@ -61,6 +63,7 @@ class Notebook:
         self._interrupted: set[bytes] = set()
         """The tasks and calls that were unfinished at the last interrupt, and may still be."""
         self._cell_ended = system.Event()
+        begin_cell()
         shell.events.register("pre_run_cell", self._before_cell)
         shell.events.register("post_run_cell", self._after_cell)
 
@@ -69,7 +72,7 @@ class Notebook:
         core = core_or_none()
         if core is None:
             return
-        if edited and core.runtime.config.follow_edited_modules:
+        if core.runtime.config.follow_edited_modules and (edited or project_has_grown(core)):
             _tell(use_edited_code(core, edited))
         with core.runtime.lock:
             self._interrupted.intersection_update(core.submitter.table.by_id)
@@ -80,6 +83,7 @@ class Notebook:
 
     def _after_cell(self, result: Any) -> None:
         self._cell_ended.set()
+        begin_cell()
         self._modules.note_imports()
         # To come after autoreload, which may have been loaded later.
         self._events.unregister("pre_run_cell", self._before_cell)

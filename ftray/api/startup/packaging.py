@@ -47,6 +47,7 @@ from ftray.raylet.runtime_envs.packages import (
     package_uri,
 )
 from ftray.raylet.runtime_envs.requirement_files import read_on_submitter
+from ftray.requirements import absolute_paths, is_archive, sent_files, sent_name
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.tasks.records import FunctionInfo
@@ -91,7 +92,7 @@ class PackageStore(Protocol):
         """Returns the package's URI."""
 
 
-class _GcsStore:
+class GcsStore:
     def __init__(self, core: Core) -> None:
         self._core = core
         self.bytes_max = core.runtime.config.package_bytes_max
@@ -113,8 +114,9 @@ class _GcsStore:
         return package_uri(data, suffix)
 
 
-_packed: dict[tuple[bytes, str, str, tuple[str, ...], bool], tuple[tuple[Member, ...], str]] = {}
-"""(process, kind, path, excludes, with .gitignore) -> the members found and the package built from them."""
+_Key = tuple[bytes, str, str, tuple[str, ...], bool, str]
+_packed: dict[_Key, tuple[tuple[Member, ...], str]] = {}
+"""(process, kind, path, excludes, with .gitignore, suffix) -> the members found and the package built from them."""
 _used: set[tuple[bytes, bytes]] = set()
 """(process, digest) of the packages that this job has registered as in use."""
 _folders: dict[str, str] = {}
@@ -144,7 +146,7 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
     env = RuntimeEnv.of(own)
     if env.installer:
         env = read_requirements(env, decode(core.runtime.environment))
-    env = pack_files(_GcsStore(core), env)
+    env = pack_files(GcsStore(core), env)
     for uri in RuntimeEnv.of(own).uris:  # uploaded by another call or job
         _use(core, bytes.fromhex(uri.partition("pkg_")[2].partition(".")[0]))
     hook = env.get("worker_process_setup_hook")
@@ -161,12 +163,24 @@ def pack_files(store: PackageStore, own: Mapping[str, Any]) -> RuntimeEnv:
     env = RuntimeEnv.of(own)
     excludes = tuple(env.pop("excludes", ()))
     if "working_dir" in env:
-        folder = _local_folder(env["working_dir"])
+        folder = local_folder(env["working_dir"])
         env["working_dir"] = _package(store, "working_dir", env["working_dir"], excludes)
         _folders[env["working_dir"]] = folder
     if "py_modules" in env:
         env["py_modules"] = [_package(store, "py_modules", each, excludes) for each in env["py_modules"]]
+    if tool := env.installer:
+        env[tool] = _with_archives(store, tool, env[tool])
     return env
+
+
+def _with_archives(store: PackageStore, tool: str, field: dict[str, Any]) -> dict[str, Any]:
+    """Uploads the local wheels and source archives of a `pip` or `uv` field. Very large ones must be on the nodes."""
+    sent = {}
+    for path in absolute_paths(tool, field):
+        is_new = sent_name(path) not in sent_files(field)
+        if is_new and is_archive(path) and os.path.isfile(path) and os.path.getsize(path) < store.bytes_max * 0.99:
+            sent[sent_name(path)] = _pack_file(store, tool, path)
+    return {**field, "variables": {**field.get("variables", {}), **sent}} if sent else field
 
 
 def read_requirements(own: Mapping[str, Any], inherited: Mapping[str, Any] | None = None) -> RuntimeEnv:
@@ -174,13 +188,13 @@ def read_requirements(own: Mapping[str, Any], inherited: Mapping[str, Any] | Non
     env = RuntimeEnv.of(own)
     if tool := env.installer:
         whole = merge(inherited or {}, env)
-        folder = _local_folder(whole["working_dir"]) if "working_dir" in whole else ""
+        folder = local_folder(whole["working_dir"]) if "working_dir" in whole else ""
         if field := read_on_submitter(tool, env.pop(tool), folder, whole.get("env_vars", {})):
             env[tool] = field
     return env
 
 
-def _local_folder(working_dir: str) -> str:
+def local_folder(working_dir: str) -> str:
     """The folder on this machine that has the files of a `working_dir`; empty if there is none."""
     match = PACKAGE_URI.fullmatch(working_dir)
     if match is None:
@@ -235,11 +249,19 @@ def _package(store: PackageStore, field: str, given: str | ModuleType, excludes:
     if full is None:
         return str(given)
     if os.path.isdir(full):
-        return _pack_folder(store, field, full, os.path.basename(full) + "/" if field == "py_modules" else "", excludes)
+        prefix = os.path.basename(full) + "/" if field == "py_modules" else ""
+        return pack_folder(store, field, full, prefix, excludes)[1]
     if full.endswith((".zip", ".whl")):
         return _upload_archive(store, field, full)
-    member = Member(os.path.basename(full), full, False, False, os.stat(full).st_size, 0, 0)
-    return store.upload(field, full, _zip(field, full, "", (member,), store.bytes_max), "zip")
+    return _pack_file(store, field, full)
+
+
+def _pack_file(store: PackageStore, field: str, full: str) -> str:
+    began_ns = system.wall_time() * 1e9
+    status = os.stat(full)
+    members = (Member(os.path.basename(full), full, False, False, status.st_size, status.st_ctime_ns, status.st_ino),)
+    key = (store.session, "", full, (), False, "")
+    return _known_uri(key, members) or _upload_members(store, field, key, members, began_ns)
 
 
 def _path_of_module(module: ModuleType) -> str:
@@ -265,7 +287,10 @@ def _path_of_module(module: ModuleType) -> str:
 class _Walk:
     """Finds the members of a folder."""
 
-    def __init__(self, field: str, root: str, bytes_max: int, excludes: tuple[str, ...], gitignore: bool) -> None:
+    def __init__(
+        self, field: str, root: str, bytes_max: int, excludes: tuple[str, ...], gitignore: bool, suffix: str = ""
+    ) -> None:
+        self.suffix = suffix
         self.field = field
         self.root = root
         self.bytes_max = bytes_max
@@ -314,7 +339,7 @@ class _Walk:
     def _entry(self, entry: os.DirEntry[str], inner: str, rules: list[Rules], above: tuple[str, ...]) -> None:
         # Unlike git, treat a link to a directory as a directory, as a user who excludes it expects.
         is_dir = _is_dir(entry)
-        if left_out((*self.first, *rules, *self.last), inner, is_dir):
+        if not (is_dir or inner.endswith(self.suffix)) or left_out((*self.first, *rules, *self.last), inner, is_dir):
             return
         if not is_text(inner):
             self.unreadable.append(f"{inner!r} (its name is not UTF-8)")
@@ -375,20 +400,32 @@ def _is_dir(entry: os.DirEntry[str]) -> bool:
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
-def _pack_folder(store: PackageStore, field: str, full: str, prefix: str, excludes: tuple[str, ...]) -> str:
+def pack_folder(
+    store: PackageStore, field: str, full: str, prefix: str, excludes: tuple[str, ...], suffix: str = ""
+) -> tuple[tuple[Member, ...], str]:
+    """Uploads the files of a folder whose names end with `suffix`. Returns them, and the package's URI."""
     gitignore = os.environ.get(NO_GITIGNORE, "") in ("", "0")
-    key = (store.session, prefix, full, excludes, gitignore)
+    key = (store.session, prefix, full, excludes, gitignore, suffix)
     began_ns = system.wall_time() * 1e9
-    walk = _Walk(field, full, store.bytes_max, excludes, gitignore)
+    walk = _Walk(field, full, store.bytes_max, excludes, gitignore, suffix)
     if walk.unreadable:
         raise _unreadable(field, full, walk.unreadable)
     members = tuple(walk.members)
-    before = _packed.get(key)
-    if before is not None and before[0] == members:
-        return before[1]
+    if uri := _known_uri(key, members):
+        return members, uri
     if walk.odd:
         more = f" and {len(walk.odd) - _NAMED_MAX} more" if len(walk.odd) > _NAMED_MAX else ""
         log.warning("%s: excluded from %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
+    return members, _upload_members(store, field, key, members, began_ns)
+
+
+def _known_uri(key: _Key, members: tuple[Member, ...]) -> str:
+    before = _packed.get(key)
+    return before[1] if before is not None and before[0] == members else ""
+
+
+def _upload_members(store: PackageStore, field: str, key: _Key, members: tuple[Member, ...], began_ns: float) -> str:
+    prefix, full = key[1:3]
     uri = store.upload(field, full, _zip(field, full, prefix, members, store.bytes_max), "zip")
     newest_ns = max((member.mtime_ns for member in members), default=0)
     if store.session and newest_ns + _SETTLED_S * 1e9 < began_ns:

@@ -17,6 +17,8 @@ from typing import Any
 from ftray import system
 from ftray.api.calls.typed import Runs
 from ftray.api.local.core import LocalCore
+from ftray.api.startup.project_sending import send_project_again
+from ftray.exceptions import FtrayError
 from ftray.runtime_env import decode, encode, merge
 from ftray.worker.core import Core
 
@@ -62,7 +64,11 @@ def _stamp(path: str) -> tuple[int, int] | None:
 
 
 def use_edited_code(core: Core, modules: list[str]) -> str:
-    """Returns what the user should know of the effect."""
+    """Returns what the user should know of the effect. Without `modules`, it is the project that has changed."""
+    try:
+        send_project_again(core)
+    except FtrayError as error:
+        return f"The project changed, but workers keep the old code, because it could not be sent: {error}"
     environment = decode(core.runtime.environment)
     if not isinstance(core, LocalCore):
         count = environment.env_vars().get(RELOADS_VARIABLE, "")
@@ -71,8 +77,8 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
     for each in gc.get_objects():  # Edits are rare, whereas a registry would cost every `options` call.
         if _is_remote(each):
             each._ftray_redefine(_present(each.__wrapped__, modules))  # noqa: SLF001
-    names = ", ".join(modules[:NAMES_MAX]) + (", ..." if len(modules) > NAMES_MAX else "")
-    if environment.uris:
+    names = ", ".join(modules[:NAMES_MAX]) + (", ..." if len(modules) > NAMES_MAX else "") or "The project"
+    if modules and (environment.has_working_dir() or environment.py_modules()):
         return (
             f"{names} changed, but workers keep the files that runtime_env has uploaded. To upload them again, call "
             "ftray.shutdown() and ftray.init()."

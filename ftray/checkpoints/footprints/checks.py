@@ -22,6 +22,7 @@ from ftray.checkpoints.footprints.records import Actor, File, Footprint, Status,
 from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.ledger import Site
 from ftray.checkpoints.verdicts import not_checked
+from ftray.runtime_env import PROJECT_VARIABLE
 from ftray.wire.threads import NoThreadError, start_thread
 
 _Waiting = list[tuple[Footprint, Callable[[str], None]]]
@@ -134,4 +135,4 @@ def _traits(encoded_site: bytes) -> tuple[bool, bool]:
 
 def has_uploads(environment: str) -> bool:
     """Whether a runtime environment, in JSON, gives workers other folders than the driver's."""
-    return '"working_dir"' in environment or '"py_modules"' in environment
+    return any(f'"{name}"' in environment for name in ("working_dir", "py_modules", PROJECT_VARIABLE))

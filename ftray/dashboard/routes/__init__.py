@@ -3,5 +3,6 @@
 from __future__ import annotations
 
 ROUTE_MODULES = (
-    "client", "health", "history", "jobs", "login", "logs", "metrics", "pages", "profiles", "state", "tasks",
+    "client", "health", "history", "job_files", "jobs", "login", "logs", "metrics", "pages", "profiles", "state",
+    "tasks",
 )  # fmt: skip

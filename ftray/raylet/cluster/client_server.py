@@ -86,7 +86,7 @@ class ClientServer:
         )
         if not hello.driver:
             process = self._processes.by_id.get(client.worker_id)
-            if process is None or process.pid not in (0, client.pid):
+            if process is None or (process.pid not in (0, client.pid) and not process.is_command):
                 raise ProtocolError(f"pid {client.pid} registers as a worker that this node has not started")
             self._processes.set_pid(process, client.pid)
         link.peer = self._clients.by_id[client.worker_id] = client

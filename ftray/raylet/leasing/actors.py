@@ -184,7 +184,7 @@ class Actors:
             self._allocate(actor)
             return
         try:
-            actor.environment = self._environments.hold(environment)
+            actor.environment = self._environments.hold(environment, actor.job_id)
         except ValueError as error:
             self._environment_failed(actor, str(error))
             return

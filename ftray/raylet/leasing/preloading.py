@@ -327,6 +327,8 @@ class Preloading:
             env = environment.env
             if env.env_vars().get(PRELOAD_VARIABLE) == "0" or env.get("worker_process_setup_hook"):
                 return None
+            if environment.plan.command:
+                return None
             assigned.environment = environment.resolved
         python = environment.python if environment is not None else ""
         hash_seed = environment.hash_seed if environment is not None else None

@@ -97,7 +97,7 @@ class WorkerSetups:
             if not demand.environment:
                 return True
             try:
-                environment = self._environments.hold(demand.environment)
+                environment = self._environments.hold(demand.environment, client.job_id)
             except ValueError as error:
                 self.fail(client, demand.class_id, str(error))
                 return False

@@ -109,6 +109,7 @@ class WorkerSupervisor:
     def _on_not_started(self, worker_id: bytes, outcome: str, stderr: list[str]) -> None:
         for token in self._leases.pool.launch_failed(worker_id):
             summary = f"{LAUNCH_FAILURES_MAX} workers in a row {outcome}; its packages may conflict with ftray's"
+            summary += ", or its py_executable may be wrong"
             error = "\n    ".join([summary, *stderr])
             if isinstance(token, int):
                 self._leases.on_worker_not_started(token, error)

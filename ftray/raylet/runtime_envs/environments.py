@@ -1,8 +1,11 @@
 """Downloads, installs and caches a node's runtime environments.
 
 Role: shell, under the reactor's lock. An `Environment` is a driver's packed specification (`ftray/runtime_env.py`). It
-is ready when all its *parts* are in `<session>/environments`: its unpacked packages, and the installation of its `pip`
-or `uv` field. Workers get its locally resolved form (`resolved`).
+is ready when all its *parts* are in `<session>/environments`: its unpacked packages, and the installation of its
+project and its `pip` or `uv` field. Jobs share these, but work in copies of their own (`job_folders.py`). Workers get
+its locally resolved form (`resolved`).
+
+    plan (`plans.py`) ──► download and unpack ──► copy for the job ──► install ──► resolved
 
 Rules:
 - Each part is built by one task, however many wait for it. An installer is stopped when nobody waits for it.
@@ -13,10 +16,10 @@ Rules:
 
 from __future__ import annotations
 
-import functools
 import json
 import logging
 import os
+import re
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
@@ -30,10 +33,27 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
 from ftray.hash_seed import SEED_VARIABLE, parse_seed
+from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.services import Services
-from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, installation_key, run_installer
+from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, run_installer
+from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
-from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, expand, for_viewers, key_of, redacted
+from ftray.raylet.runtime_envs.plans import JOB_FOLDERS, Plan, plan_for
+from ftray.requirements import sent_files
+from ftray.runtime_env import (
+    FILES_OWNER_VARIABLE,
+    FOR_NODES,
+    PACKAGE_URI,
+    PROJECT_VARIABLE,
+    RuntimeEnv,
+    decode,
+    encode,
+    expand,
+    for_viewers,
+    key_of,
+    redacted,
+    without_variables,
+)
 from ftray.session.folders import remove_tree
 from ftray.wire.reactor import Reactor, Timer
 
@@ -63,13 +83,12 @@ class Part:
 
 
 class Installation(Part):
-    """A virtual environment with the packages of a `pip` or `uv` field. `folder` is that of the latest attempt."""
+    """A virtual environment with a project's or a field's packages. `folder` is that of the latest attempt."""
 
-    __slots__ = ("attempt", "needs_working_dir")
+    __slots__ = ("attempt",)
 
-    def __init__(self, name: str, needs_working_dir: bool) -> None:
+    def __init__(self, name: str) -> None:
         super().__init__(name, "")
-        self.needs_working_dir = needs_working_dir
         self.attempt: trio.CancelScope | None = None
 
 
@@ -85,9 +104,9 @@ class Package(Part):
         self.digest = bytes.fromhex(match[1])
         self.suffix = match[2]
 
-    def import_paths(self) -> list[str]:
-        """The package's import paths, including the parts of a wheel that an installer would move."""
-        found = [self.folder]
+    def import_paths(self, folder: str) -> list[str]:
+        """The import paths of the package or its copy, with the parts of a wheel that an installer would move."""
+        found = [folder]
         if self.suffix == "whl":
             for name in sorted(os.listdir(self.folder)):
                 if name.endswith(".data"):
@@ -100,31 +119,28 @@ P = TypeVar("P", bound=Part)
 
 
 class Environment:
-    """One runtime environment, shared by all equal specifications."""
+    """One runtime environment, shared by equal specifications. One with files or packages belongs to one job."""
 
     __slots__ = (
         "creation_ms", "deaths", "env", "error", "users", "installation", "key", "packages", "parts", "preparing",
-        "python", "resolved", "text", "timeout_ms", "timeouts_ms", "hash_seed",
+        "python", "resolved", "text", "timeout_ms", "timeouts_ms", "hash_seed", "job_id", "job_folder", "plan",
     )  # fmt: skip
 
-    def __init__(
-        self,
-        key: str,
-        env: RuntimeEnv,
-        packages: list[Package],
-        installation: Installation | None,
-        hash_seed: int | None,
-    ) -> None:
+    def __init__(self, key: str, env: RuntimeEnv, job_id: bytes, hash_seed: int | None) -> None:
         self.key = key
+        self.job_id = job_id
+        """Empty if all jobs share it."""
         self.env = env
         self.text = encode(env)
         self.timeouts_ms: dict[str, float] = {}
         """The equivalent texts that have named it, each with its setup timeout."""
         self.timeout_ms = 0.0
         """The longest of these, for a worker's setup."""
-        self.packages = {package.name: package for package in packages}
-        self.installation = installation
-        self.parts: list[Part] = [*packages, installation] if installation else [*packages]
+        self.plan = Plan(env)
+        self.packages: dict[str, Package] = {}
+        self.installation: Installation | None = None
+        self.parts: list[Part] = []
+        self.job_folder: JobFolder | None = None
         self.resolved = ""
         """The form sent to workers; empty until ready."""
         self.hash_seed = hash_seed
@@ -137,23 +153,33 @@ class Environment:
         self.preparing = 0
         self.error = ""
         self.creation_ms = 0.0
-        if not self.parts:
+        if not _needs_plan(env):
             self.resolve()
 
-    @property
-    def working_dir(self) -> str:
-        return self.packages[self.env["working_dir"]].folder if "working_dir" in self.env else ""
-
     def resolve(self) -> None:
-        paths = [path for uri in self.env.get("py_modules", ()) for path in self.packages[uri].import_paths()]
-        self.resolved = json.dumps({"environment": self.text, "paths": paths, "working_dir": self.working_dir})
+        """Raises ValueError."""
+        plan = self.plan
+        folders = {uri: package.folder for uri, package in self.packages.items()}
+        if self.job_folder is not None:
+            folders |= {uri: os.path.join(self.job_folder.path, self.packages[uri].digest.hex()) for uri in plan.copies}
+        resolved = {
+            "environment": self.text,
+            "paths": [path for uri in self.env.py_modules() for path in self.packages[uri].import_paths(folders[uri])],
+            "working_dir": folders.get(self.env.working_dir(), ""),
+            "has_own_python": bool(plan.command),
+            **plan.for_workers(folders),
+        }
         if self.installation is not None:
             self.python = os.path.join(self.installation.folder, "bin", "python")
+        if plan.command:
+            self.python = plan.launch_command(self.python or sys.executable, folders.get(plan.start[0], "")).encode()
+        self.resolved = json.dumps(resolved)
 
     def row(self, is_viewer: bool) -> dict[str, Any]:
         state = "READY" if self.resolved else "CREATING" if self.preparing or not self.error else "FAILED"
+        env = without_variables(self.env, FOR_NODES)
         return {
-            "runtime_env": for_viewers(self.env) if is_viewer else redacted(self.env),
+            "runtime_env": for_viewers(env) if is_viewer else redacted(env),
             "success": bool(self.resolved),
             "state": state,
             "ref_cnt": self.users,
@@ -163,8 +189,18 @@ class Environment:
         }
 
 
+def _needs_plan(env: RuntimeEnv) -> bool:
+    return bool(env.uris or env.installer) or PROJECT_VARIABLE in env.env_vars()
+
+
 class Environments:
-    def __init__(self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str) -> None:
+    def __init__(
+        self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str, clients: Clients
+    ) -> None:
+        def is_running(job_id: bytes) -> bool:
+            return (job := clients.jobs.get(job_id)) is not None and not job.ended
+
+        self.job_folders = JobFolders(reactor, services, os.path.join(session_dir, JOB_FOLDERS), is_running)
         self._reactor = reactor
         self._services = services
         self._gcs = gcs
@@ -172,7 +208,7 @@ class Environments:
         self.root = os.path.join(session_dir, "environments")
         self._parts: OrderedDict[str, Part] = OrderedDict()
         """Least recently used first."""
-        self._by_text: dict[str, Environment] = {}
+        self._by_text: dict[tuple[str, bytes], Environment] = {}
         self._bytes = 0
         """The total size of ready parts."""
         self._installers = trio.CapacityLimiter(INSTALLERS_MAX)
@@ -183,15 +219,10 @@ class Environments:
 
     # --- reference counts ---------------------------------------------------------------------------------------------
 
-    def hold(self, text: str) -> Environment:
+    def hold(self, text: str, job_id: bytes) -> Environment:
         """Holds the environment for this text until `drop`. Raises ValueError with a message for the user."""
-        environment = self._by_text.get(text)
-        if environment is None:
-            environment = self._make(text)
+        environment = self._by_text.get((text, b"")) or self._by_text.get((text, job_id)) or self._make(text, job_id)
         environment.users += 1
-        if environment.users == 1:
-            for part in environment.parts:
-                part.users += 1
         return environment
 
     def retain(self, environment: Environment) -> None:
@@ -203,7 +234,9 @@ class Environments:
             return
         del self.by_key[environment.key]
         for text in environment.timeouts_ms:
-            del self._by_text[text]
+            del self._by_text[text, environment.job_id]
+        if environment.job_folder is not None:
+            self.job_folders.drop(environment.job_folder)
         for part in environment.parts:
             self._parts.move_to_end(part.name)
             part.users -= 1
@@ -215,10 +248,11 @@ class Environments:
                 del self._parts[part.name]
         self._evict()
 
-    def _make(self, text: str) -> Environment:
+    def _make(self, text: str, job_id: bytes) -> Environment:
         try:
             env = decode(text)
-            key = key_of(env)
+            job_id = job_id if _needs_plan(env) else b""
+            key = key_of(env) + job_id.hex()
         except Exception as error:
             raise ValueError(f"the runtime environment is not understood here: {error}") from None
         environment = self.by_key.get(key)
@@ -227,11 +261,10 @@ class Environments:
             for field, value in (("working_dir", env.get("working_dir")), *modules):
                 if value is not None and (not isinstance(value, str) or PACKAGE_URI.fullmatch(value) is None):
                     raise ValueError(f"{field} {value!r} of the runtime environment is not packed")
-            hash_seed = self._own_hash_seed(env)
-            installation = self._cached(Installation(*installation_key(env))) if env.installer else None
-            packages = [self._cached(Package(uri, self.root)) for uri in dict.fromkeys(env.uris)]
-            environment = self.by_key[key] = Environment(key, env, packages, installation, hash_seed)
-        self._by_text[text] = environment
+            if not re.fullmatch("[0-9a-f]{0,32}", env.env_vars().get(FILES_OWNER_VARIABLE, "")):
+                raise ValueError(f"{FILES_OWNER_VARIABLE} is ftray's own: remove it from the runtime environment")
+            environment = self.by_key[key] = Environment(key, env, job_id, self._own_hash_seed(env))
+        self._by_text[text, job_id] = environment
         environment.timeouts_ms[text] = env.setup_timeout_s * 1000.0
         environment.timeout_ms = max(environment.timeouts_ms.values())
         return environment
@@ -271,8 +304,7 @@ class Environments:
         if environment.resolved:
             done("")
             return
-        waiting = set(environment.packages)
-        installation = environment.installation
+        steps = [self._plan, self._fetch_all, self._copy, self._install]
         began_ms = self._reactor.now_ms()
         timeout_ms = environment.timeouts_ms[text]
         finished = False
@@ -287,33 +319,90 @@ class Environments:
                 timer.cancel()
             environment.preparing -= 1
             if not environment.resolved:
-                environment.error, environment.creation_ms = error, self._reactor.now_ms() - began_ms
-                if not error:
-                    environment.resolve()
+                try:
+                    if not error:
+                        environment.resolve()
+                except ValueError as problem:
+                    error = str(problem)
+                environment.error = error
+                environment.creation_ms = self._reactor.now_ms() - began_ms
             done(error)
 
-        def on_package(uri: str, error: str) -> None:
-            waiting.discard(uri)
-            if error or (not waiting and (installation is None or not environment.users)):
-                finish(error or ("" if environment.users else "nothing needs it any more"))
-            elif not waiting and not finished:
-                self._install(environment, finish)
+        def advance(error: str) -> None:
+            if error or not environment.users:
+                finish(error or "nothing needs it any more")
+            elif not steps:
+                finish("")
+            elif not finished:
+                steps.pop(0)(environment, advance)
 
         def on_timeout() -> None:
-            if installation is not None and finish in installation.waiters:
-                installation.waiters.remove(finish)
+            installation = environment.installation
+            if installation is not None and advance in installation.waiters:
+                installation.waiters.remove(advance)
                 if not installation.waiters:
                     self._stop_installer(installation)
-            what = "here" if waiting else "installed"
+            what = "here" if steps else "installed"
             finish(f"its packages were not {what} within {timeout_ms / 1000:g} s (setup_timeout_seconds)")
 
         timer: Timer | None = None
         if timeout_ms != float("inf"):
             timer = self._reactor.call_later(timeout_ms, on_timeout)
-        if not waiting:
-            self._install(environment, finish)
+        advance("")
+
+    def _plan(self, environment: Environment, done: Done) -> None:
+        async def make_plan() -> None:
+            try:
+                plan = await self._services.in_thread_when_possible(plan_for, environment.env)
+            except ValueError as error:
+                with self._services.locked():
+                    done(str(error))
+                return
+            with self._services.locked():
+                if environment.users and not environment.parts and not environment.resolved:
+                    self._hold_parts(environment, plan)
+                done("")
+
+        if environment.parts:
+            done("")
+        else:
+            self._services.start(make_plan)
+
+    def _hold_parts(self, environment: Environment, plan: Plan) -> None:
+        environment.plan = plan
+        environment.packages = {uri: self._cached(Package(uri, self.root)) for uri in plan.uris}
+        environment.parts = list(environment.packages.values())
+        if plan.installation:
+            environment.installation = self._cached(Installation(plan.installation))
+            environment.parts.append(environment.installation)
+        for part in environment.parts:
+            part.users += 1
+        if plan.copies:
+            owner = plan.env.env_vars().get(FILES_OWNER_VARIABLE) or environment.job_id.hex() or environment.key
+            environment.job_folder = self.job_folders.hold(owner, environment.job_id)
+            if uri := plan.start[0]:
+                environment.job_folder.working_dirs.add(environment.packages[uri].digest.hex())
+
+    def _fetch_all(self, environment: Environment, done: Done) -> None:
+        missing = len(environment.packages)
+
+        def on_package(error: str) -> None:
+            nonlocal missing
+            missing -= 1
+            if error or not missing:
+                done(error)
+
+        if not missing:
+            done("")
         for package in environment.packages.values():
-            self._fetch(package, functools.partial(on_package, package.name))
+            self._fetch(package, on_package)
+
+    def _copy(self, environment: Environment, done: Done) -> None:
+        if environment.job_folder is None:
+            done("")
+        else:
+            sources = [environment.packages[uri].folder for uri in environment.plan.copies]
+            self._services.start(self.job_folders.copy, environment.job_folder, sources, done)
 
     def _on_built(self, part: Part, error: str, size_bytes: int) -> None:
         waiters, part.waiters = part.waiters, []
@@ -334,16 +423,24 @@ class Environments:
     def _install(self, environment: Environment, done: Done) -> None:
         installation = environment.installation
         env = environment.env
-        assert installation is not None
-        if installation.ready:
+        if installation is None or installation.ready:
             done("")
             return
         installation.waiters.append(done)
         if installation.attempt is None:
             installation.folder = os.path.join(self.root, f"python-{installation.name}-{os.urandom(4).hex()}")
-            working_dir = environment.working_dir if installation.needs_working_dir else ""
+            plan = environment.plan
+            field = env.get(env.installer, {})
+            folders = {uri: package.folder for uri, package in environment.packages.items()}
             request = InstallRequest(
-                env.installer, env[env.installer], env.env_vars(), installation.folder, working_dir
+                env.installer,
+                field,
+                without_variables(env, FOR_NODES).env_vars(),
+                installation.folder,
+                working_dir=folders[env["working_dir"]] if plan.installs_from_working_dir else "",
+                sent={name: folders[uri] for name, uri in sent_files(field).items() if uri in folders},
+                pins=folders.get(plan.pins, ""),
+                linked_sites=plan.linked_sites,
             )
             installation.attempt = trio.CancelScope()
             self._services.start(self._run_installer, installation, installation.attempt, request)
@@ -359,11 +456,12 @@ class Environments:
         result = InstallResult("it was stopped")
         with attempt:
             async with self._installers:
-                log.info("installing %s packages into %s", request.tool, request.folder)
+                log.info("installing %s packages into %s", request.tool or "a project's", request.folder)
                 result = await run_installer(request)
         current = installation.attempt is attempt
         if current:
-            error = result.error and f"its {request.tool!r} packages could not be installed: {result.error}"
+            whose = repr(request.tool) if request.tool else "project's"
+            error = result.error and f"its {whose} packages could not be installed: {result.error}"
             with self._services.locked():
                 self._on_built(installation, error, result.size_bytes)
         if result.error or not current:

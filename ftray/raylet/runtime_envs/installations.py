@@ -24,7 +24,7 @@ import trio
 
 from ftray.ids import content_hash
 from ftray.requirements import WORKING_DIR, hide_credentials, lines_of, needs_working_dir, variables_in
-from ftray.runtime_env import RuntimeEnv
+from ftray.runtime_env import FOR_NODES, RuntimeEnv, without_variables
 
 OUTPUT_BYTES_KEPT = 1 << 16
 _BUILD_VARIABLES = ("CC", "CXX", "CFLAGS", "CXXFLAGS", "CPPFLAGS", "LDFLAGS", "CMAKE_ARGS", "NETRC", "HOME")
@@ -33,11 +33,18 @@ _PATH_SETTINGS = ("_FILE", "_LINKS", "_CONSTRAINT", "_OVERRIDE", "_CERT", "NETRC
 
 class InstallRequest(msgspec.Struct):
     tool: str
+    """Empty if only a project is installed."""
     field: dict[str, Any]
     env_vars: dict[str, str]
     folder: str
     working_dir: str
     """Empty unless the requirements need it."""
+    sent: dict[str, str] = {}
+    """The folder that has each uploaded archive of the field, by `sent_name`."""
+    pins: str = ""
+    """The folder of a project's `Pins`, which are installed before the field."""
+    linked_sites: list[str] = []
+    """The driver's folders of packages, if they are used in place."""
 
 
 class InstallResult(msgspec.Struct):
@@ -64,7 +71,7 @@ def installation_key(env: RuntimeEnv) -> tuple[str, bool]:
         )
     )
     if in_working_dir:  # its files may name any variable
-        variables = env.get("env_vars", {})
+        variables = without_variables(env, FOR_NODES).env_vars()
     if not isinstance(field["packages"], str):  # only the order of options has a meaning
         packages = [" ".join(line.split()) for line in field["packages"]]
         field = {**field, "packages": sorted(packages, key=lambda line: "" if line.startswith("-") else line)}

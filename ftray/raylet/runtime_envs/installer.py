@@ -1,4 +1,4 @@
-"""The installer process: builds one virtual environment for a `pip` or `uv` field.
+"""The installer process: builds one virtual environment for a project's packages and a `pip` or `uv` field.
 
 Role: shell. It reads an `InstallRequest` as one line on stdin, and writes an `InstallResult` on stdout. It leads a
 process group, which it kills when stdin closes: that happens on any exit of the node.
@@ -13,6 +13,7 @@ Rule: all text that leaves this process has its credentials hidden.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,6 +26,8 @@ from urllib.parse import unquote
 import msgspec
 
 from ftray import requirements
+from ftray.projects.description import TURN_OFF
+from ftray.projects.pins import PINS_FILE, Pins
 from ftray.raylet.runtime_envs import pip_settings
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult
 from ftray.raylet.runtime_envs.layering import Layer
@@ -44,18 +47,21 @@ class InstallError(Exception):
 
 
 class Installer:
-    def __init__(self, request: InstallRequest) -> None:
+    """Installs one field into a layer. It adds the credentials that it meets to `secrets`."""
+
+    def __init__(self, request: InstallRequest, layer: Layer, scratch: Path, secrets: list[str]) -> None:
         self._request = request
         self._tool = request.tool
         self._field = request.field
-        self._layer = Layer(request.folder)
-        self._scratch = Path(request.folder, "scratch")
+        self._layer = layer
+        self._scratch = scratch
         in_values = {**os.environ, WORKING_DIR: request.working_dir}
         self._env_vars = expand(request.env_vars, in_values)
         self._environ = {**os.environ, **self._env_vars}
         self._variables = {**self._field.get("variables", {}), **self._environ}
         used = requirements.variables_in(requirements.lines_of(self._tool, self._field))
-        self.secrets = [
+        self.secrets = secrets
+        self.secrets += [
             value
             for name, value in self._variables.items()
             if SECRET_NAME.search(name)
@@ -64,10 +70,8 @@ class Installer:
         ]
         self._note_secrets(*self._variables.values())
 
-    def run(self) -> int:
-        """Returns the environment's size in bytes. Raises InstallError, ValueError or OSError."""
-        self._layer.create()
-        self._scratch.mkdir(mode=0o700)
+    def run(self) -> None:
+        """Raises InstallError, ValueError or OSError."""
         os.chdir(self._request.working_dir or self._scratch)
         self._read_requirements()
         check = self._field[f"{self._tool}_check"]
@@ -80,12 +84,9 @@ class Installer:
             raise InstallError("the requirements install another ftray, but workers must run the node's: remove it")
         if check and (conflicts := [line for line in self._conflicts() if line not in conflicts_before]):
             raise InstallError(f"{self._tool}_check found conflicts:\n" + "\n".join(conflicts))
-        self._layer.finish()
-        remove_tree(str(self._scratch))
-        return self._layer.size_bytes()
 
     def _read_requirements(self) -> None:
-        reader = self._reader = NodeReader(self._request.working_dir, self._variables)
+        reader = self._reader = NodeReader(self._request.working_dir, self._variables, self._request.sent)
         for option in requirements.options_in(self._field.get(INSTALL_OPTIONS[self._tool], ())):
             reader.add_option(option, reader.packages)
         self._command_options, reader.options = reader.options, []
@@ -233,6 +234,28 @@ class Installer:
             return code, output.read().decode(errors="replace")
 
 
+def build(request: InstallRequest, secrets: list[str]) -> int:
+    """Returns the environment's size in bytes. Raises InstallError, ValueError or OSError."""
+    layer = Layer(request.folder, request.linked_sites)
+    layer.create()
+    scratch = Path(request.folder, "scratch")
+    scratch.mkdir(mode=0o700)
+    if request.working_dir:  # A build writes into its sources, and later jobs must not find that among their files.
+        request.working_dir = shutil.copytree(request.working_dir, str(scratch / "working_dir"))
+    if request.pins:
+        pins = msgspec.json.decode(Path(request.pins, PINS_FILE).read_bytes(), type=Pins)
+        try:
+            for step in pins.steps(sysconfig.get_platform(), request.pins):
+                Installer(msgspec.structs.replace(request, tool="uv", field=step), layer, scratch, secrets).run()
+        except InstallError as error:
+            raise InstallError(f"{error}\nThese are the packages that uv has given the driver. {TURN_OFF}.") from None
+    if request.tool:
+        Installer(request, layer, scratch, secrets).run()
+    layer.finish()
+    remove_tree(str(scratch))
+    return layer.size_bytes()
+
+
 def _words(option: Option) -> list[str]:
     return [option.name] if option.value is None else [option.name, option.value]
 
@@ -257,14 +280,12 @@ def _end_with_node() -> None:
 def main() -> None:
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=InstallRequest)
     threading.Thread(target=_end_with_node, daemon=True).start()
-    installer = Installer(request)
+    secrets: list[str] = []
     try:
-        result = InstallResult(size_bytes=installer.run())
+        result = InstallResult(size_bytes=build(request, secrets))
     except Exception as error:
         expected = isinstance(error, InstallError | ValueError | OSError)
-        text = requirements.hide_credentials(
-            str(error) if expected else f"{type(error).__name__}: {error}", installer.secrets
-        )
+        text = requirements.hide_credentials(str(error) if expected else f"{type(error).__name__}: {error}", secrets)
         if len(text) > MESSAGE_CHARS_MAX:
             text = f"{text[: MESSAGE_CHARS_MAX // 4]}\n[...]\n{text[-MESSAGE_CHARS_MAX * 3 // 4 :]}"
         result = InstallResult(error=text.encode(errors="replace").decode())

@@ -19,6 +19,7 @@ import shutil
 import site
 import sys
 import venv
+from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
 
@@ -38,9 +39,13 @@ for path in paths:
 
 
 class Layer:
-    """A new virtual environment in `folder`. Its methods raise OSError."""
+    """A new virtual environment in `folder`. Its methods raise OSError.
 
-    def __init__(self, folder: str) -> None:
+    The packages in `linked_sites` count as the node's, and come before its others.
+    """
+
+    def __init__(self, folder: str, linked_sites: Sequence[str] = ()) -> None:
+        self._linked_sites = linked_sites
         major, minor = sys.version_info[:2]
         self.folder = Path(folder)
         self.python = str(self.folder / "bin" / "python")
@@ -48,7 +53,7 @@ class Layer:
         standard = os.path.dirname(os.__file__)
         self._paths = [
             os.path.abspath(path)
-            for path in sys.path
+            for path in (*linked_sites, *sys.path)
             if path and path != standard and not path.endswith((f"python{major}{minor}.zip", "lib-dynload"))
         ]
         self._placeholders: list[Path] = []
@@ -58,7 +63,7 @@ class Layer:
     def create(self) -> None:
         self.folder.parent.mkdir(mode=0o700, exist_ok=True)
         venv.EnvBuilder(symlinks=True).create(self.folder)
-        sites = [*site.getsitepackages(), site.getusersitepackages()]
+        sites = [*self._linked_sites, *site.getsitepackages(), site.getusersitepackages()]
         (self._site / f"{_MODULE}.py").write_text(_STARTUP.format(paths=self._paths, sites=sites))
         (self._site / f"zz{_MODULE}.pth").write_text(f"import {_MODULE}\n")  # after the packages' own .pth files
         if os.path.exists(config := os.path.join(sys.prefix, "pip.conf")):

@@ -28,6 +28,7 @@ from ftray.requirements import (
     logical_lines,
     normal_form,
     options_in_line,
+    sent_name,
     split_requirement,
     variables_in,
 )
@@ -166,6 +167,16 @@ class Reader:
 
 class NodeReader(Reader):
     """Expands variables and makes paths absolute, for an installer. Whatever is missing is an error."""
+
+    def __init__(self, working_dir: str, variables: Mapping[str, str], sent: Mapping[str, str] | None = None) -> None:
+        """`sent` is `InstallRequest.sent`."""
+        super().__init__(working_dir, variables)
+        self._sent = sent or {}
+
+    def _find(self, name: str) -> str | None:
+        if folder := self._sent.get(sent_name(name)):
+            return os.path.join(folder, name.replace("\\", "/").rpartition("/")[2])
+        return super()._find(name)
 
     def _not_found(self, option: Option) -> None:
         raise self._missing(self._text(option.value or ""))

@@ -26,6 +26,7 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Kill, Loaded, Report, ServerGone
+from ftray.raylet.workers.other_python import is_command
 from ftray.raylet.workers.worker_program import mark_of, signal_marked
 from ftray.store.scoreboard import Scoreboard, Scoreboards
 from ftray.wire.messages import PrepareExit
@@ -53,6 +54,8 @@ class Process(msgspec.Struct, eq=False):
     server_id: int = 0
     """The library server that was asked to fork it."""
     scoreboard_offset: int = 0
+    is_command: bool = False
+    """The process runs a `py_executable`, which may start the worker as its child."""
 
     def stderr_tail(self) -> list[str]:
         """The last lines that it wrote to stderr."""
@@ -128,6 +131,7 @@ class Processes:
         out_r, out_w, err_r, err_w = fds
         offset = self._scoreboards.allocate()
         self.by_id[worker_id] = Process(worker_id, out_r, err_r, server_id=server_id, scoreboard_offset=offset)
+        self.by_id[worker_id].is_command = is_command(python)
         shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
         start = {name: getattr(self._info, name) for name in shared}
         start.update(

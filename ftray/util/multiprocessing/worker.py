@@ -218,6 +218,7 @@ class PoolWorker:
         function = self._kept.get(pickled) if keep else None
         if function is None:
             function = deserialize(pickled)
+            get_core().functions.versions.on_loaded(function, pickled)
             if keep:
                 if len(self._kept) >= KEPT_MAX:
                     self._kept.pop(next(iter(self._kept)))

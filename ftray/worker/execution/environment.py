@@ -27,7 +27,16 @@ import msgspec
 
 from ftray import system
 from ftray.ids import driver_prefix
-from ftray.runtime_env import HOOK_URI, HOOKS_VARIABLE, THREAD_VARIABLES, RuntimeEnv, decode, expand
+from ftray.runtime_env import (
+    FOR_NODES,
+    HOOK_URI,
+    HOOKS_VARIABLE,
+    INSTALLED_FOLDER,
+    THREAD_VARIABLES,
+    RuntimeEnv,
+    decode,
+    expand,
+)
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
@@ -35,7 +44,7 @@ from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.gpus import set_visible_gpus
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.printing import OutputCapture
-from ftray.worker.rpc.import_paths import enter, installed_paths
+from ftray.worker.rpc.import_paths import enter, installed_paths, relocate
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -78,10 +87,10 @@ class JobSetup:
         runtime.root_context = TaskContext(driver_prefix(message.job_id, runtime.worker_id), b"")
         if message.trace and message.job_id:
             self._start_tracing()
-        installed = installed_paths()
-        enter(message.sys_path)
-        if installed:  # the driver's path may lead to the node's versions
-            enter(installed)
+        resolved = _resolved(message)
+        relocate(resolved.get("moved", {}))
+        # The driver's path may lead to other versions than those of this worker's own environment.
+        enter(message.sys_path, installed_paths(resolved.get("has_own_python", False)))
         _enter_job(message)
         self._libraries.on_variables_set()
         if message.environment:
@@ -101,7 +110,7 @@ class JobSetup:
             step = "env_vars"
             _set_variables(env)
             step = "py_modules and working_dir"
-            _set_paths(packed["paths"], packed["working_dir"])
+            _set_paths(packed)
             self._libraries.on_variables_set()
             step = HOOKS_VARIABLE
             for name in filter(None, env.env_vars().get(HOOKS_VARIABLE, "").split(",")):
@@ -140,7 +149,12 @@ def imitate_worker(assignment: bytes) -> None:
     if message.environment:
         packed = json.loads(message.environment)
         _set_variables(decode(packed["environment"]))
-        _set_paths(packed["paths"], packed["working_dir"])
+        _set_paths(packed)
+
+
+def _resolved(message: WorkerAssigned) -> dict[str, Any]:
+    """The runtime environment with this node's paths (`raylet/runtime_envs/environments.py`)."""
+    return json.loads(message.environment) if message.environment else {}
 
 
 def _enter_job(message: WorkerAssigned) -> None:
@@ -149,7 +163,7 @@ def _enter_job(message: WorkerAssigned) -> None:
         os.environ.setdefault(name, threads)
     if message.gpu_variables or message.accelerators:
         set_visible_gpus(message)
-    if message.cwd:
+    if message.cwd and not _resolved(message).get("cwd"):
         try:
             system.chdir(received(message.cwd))
         except OSError as error:
@@ -157,7 +171,7 @@ def _enter_job(message: WorkerAssigned) -> None:
 
 
 def _set_variables(env: RuntimeEnv) -> None:
-    expanded = expand(env.get("env_vars", {}), dict(os.environ))
+    expanded = expand({name: text for name, text in env.env_vars().items() if name not in FOR_NODES}, dict(os.environ))
     os.environ.update(expanded)
     # The interpreter reads these only at startup, so apply them here.
     if "PYTHONPATH" in expanded:
@@ -169,7 +183,7 @@ def _set_variables(env: RuntimeEnv) -> None:
     if "PYTHONWARNINGS" in expanded:
         # The interpreter's own parser, which reports and skips an invalid filter.
         vars(warnings)["_processoptions"]([each for each in expanded["PYTHONWARNINGS"].split(",") if each])
-    if env.installer:
+    if INSTALLED_FOLDER.search(sys.prefix) or ("py_executable" in env and sys.prefix != sys.base_prefix):
         _activate_interpreter()
 
 
@@ -179,10 +193,13 @@ def _activate_interpreter() -> None:
     os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
 
 
-def _set_paths(paths: list[str], working_dir: str) -> None:
-    if working_dir:
-        system.chdir(working_dir)
-        paths = [*paths, working_dir]
+def _set_paths(resolved: dict[str, Any]) -> None:
+    if cwd := resolved["cwd"]:
+        os.makedirs(cwd, exist_ok=True)  # The driver may run in a folder of its project that is not uploaded.
+        system.chdir(cwd)
+    missing = [path for path in resolved["shared_paths"] if path not in sys.path]
+    named = [*resolved["paths"], resolved["working_dir"], *resolved["project_paths"], *missing]
+    paths = list(dict.fromkeys(filter(None, named)))
     if not paths:
         return
     for path in paths:

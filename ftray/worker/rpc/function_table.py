@@ -28,6 +28,7 @@ from ftray.wire.peer_messages import PeerQuery
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.import_paths import stamped, unstamped
 from ftray.worker.rpc.peers import Peers, Reply
+from ftray.worker.rpc.version_warnings import VersionWarnings
 from ftray.worker.runtime.interrupts import interruptible
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
@@ -165,6 +166,7 @@ class FunctionTable:
         self._peers = peers
         self.recent = RecentExports()
         self.held = HeldCode()
+        self.versions = VersionWarnings(runtime, peers)
         peers.serve(GetFunction, self._on_query)
 
     def export(self, function: FunctionInfo, data: bytes, droppable: bool = False) -> None:
@@ -282,6 +284,7 @@ class FunctionTable:
             function = deserialize(data)
         if isinstance(function, Refused):
             raise FtrayError(function.why)
+        self.versions.on_loaded(function, data)
         return interruptible(function), max(len(data), CODE_BYTES_MIN)
 
     def _on_query(self, peer: PeerHello, query: GetFunction, reply: Reply) -> None:

@@ -19,7 +19,7 @@ import _imp
 import importlib
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
@@ -60,6 +60,8 @@ class _State:
     of_client: tuple[str, ...] | None = None
     """In a client's proxy: the path that it presents in place of its own."""
     finder: JobFinder | None = None
+    moved: Mapping[str, str] = {}
+    """In a worker: folders of the driver, each with this node's copy, or with "" if nothing stands for it."""
 
 
 _state = system.process_local(_State)
@@ -74,11 +76,13 @@ def present() -> tuple[str, ...]:
     return tuple(encode_path(path) for path in paths if path and not INSTALLED_FOLDER.search(path))
 
 
-def installed_paths() -> list[str]:
-    """The start of this process's path up to the packages of its `pip` or `uv` environment; empty without one."""
+def installed_paths(has_own_python: bool) -> list[str]:
+    """The start of this process's path that its `py_executable` or its virtual environment provides, if it has one."""
     paths = system.import_path()
+    if has_own_python:
+        return list(paths)
     ends = [index + 1 for index, path in enumerate(paths) if path.startswith(sys.prefix)]
-    return [encode_path(path) for path in paths[: ends[-1]]] if ends and INSTALLED_FOLDER.search(sys.prefix) else []
+    return paths[: ends[-1]] if ends and INSTALLED_FOLDER.search(sys.prefix) else []
 
 
 def _cwd() -> str:
@@ -123,16 +127,38 @@ def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
     return paths if at >= 0 else [*driver, *paths]
 
 
-def enter(driver: Sequence[str]) -> None:
-    """Puts the driver's path first when a worker joins its job."""
+def relocate(moved: Mapping[str, str]) -> None:
+    """Makes the driver's paths in these folders stand for others. This machine may have other files under them."""
+    _state.moved = moved
+
+
+def _on_this_node(driver: Sequence[str]) -> list[str]:
+    paths = []
+    for path in map(received, driver):
+        if folders := [each for each in _state.moved if f"{path}/".startswith(f"{each}/")]:
+            folder = max(folders, key=len)
+            if _state.moved[folder]:
+                paths.append(_state.moved[folder] + path[len(folder) :])
+        else:
+            paths.append(path)
+    return paths
+
+
+def known_driver() -> Stamp | None:
+    """In a worker that has loaded a function: the address of its driver."""
+    return None if _state.finder is None else _state.finder.driver
+
+
+def enter(driver: Sequence[str], before: Sequence[str] = ()) -> None:
+    """Puts the driver's path first when a worker joins its job, except for `before`, which are paths of its own."""
     own = system.import_path()
-    own[:] = dict.fromkeys([*map(received, driver), *own])
+    own[:] = dict.fromkeys([*before, *_on_this_node(driver), *own])
 
 
 def adopt(driver: Sequence[str]) -> None:
     """Merges the driver's path into a worker that has already run user code."""
     own = system.import_path()
-    paths = merged(own, list(dict.fromkeys(map(received, driver))))
+    paths = merged(own, list(dict.fromkeys(_on_this_node(driver))))
     if paths != own:
         own[:] = paths
         importlib.invalidate_caches()

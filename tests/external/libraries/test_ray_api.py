@@ -31,7 +31,7 @@ LEFT_OUT = {
     ),
     "fields of runtime environments that are refused": tuple(
         f"runtime_env:RuntimeEnv.{name}"
-        for name in ("conda_*", "py_container_*", "py_executable", "image_uri", "java_jars", "nsight", "rocprof_sys")
+        for name in ("conda_*", "py_container_*", "image_uri", "java_jars", "nsight", "rocprof_sys")
     ),
     "helpers of Ray's own implementation": (
         ":widgets", "*:T", "runtime_env:*_fields", "runtime_env:*proto*", "runtime_env:RuntimeEnvConfig.default_config",

@@ -40,6 +40,9 @@ drain deadline_s reason='by request' only_lossless=False
 drain_deadline
 drain_watch
 job_cost job_id
+job_file_read owner copy path offset
+job_files owner paths=()
+job_files_delete owner
 job_log_delete names
 job_log_offer logs
 job_log_read name offset

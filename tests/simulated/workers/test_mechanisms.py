@@ -45,6 +45,11 @@ ELSEWHERE = {
     "watch_checkpoint_files": (
         "integration/checkpoints/test_checkpointed_files.py::test_the_setting_turns_the_watching_of_files_off"
     ),
+    "follow_redefinitions": "external/test_notebooks.py::test_redefinitions_reach_later_tasks_and_new_actors",
+    "send_project": "integration/environments/test_projects.py::test_tasks_on_a_shared_disk_use_the_project_in_place",
+    "warn_of_package_versions": (
+        "integration/environments/test_differing_packages.py::test_another_version_is_named_once"
+    ),
     "follow_edited_modules": "external/test_notebooks.py::test_following_edits_changes_only_the_edited_code",
 }
 

@@ -101,7 +101,7 @@ CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
-    "ftray.durable.log", "ftray.memory.heap_estimates", PORTABILITY,
+    "ftray.durable.log", "ftray.memory.heap_estimates", "ftray.projects", PORTABILITY,
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -181,6 +181,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     SYSTEM: (PORTABILITY,),
     ATOMIC_FILES: (SYSTEM, PORTABILITY),
     "ftray.user_input": (),
+    "ftray.projects": (*LEAVES, "ftray.requirements", "ftray.runtime_env"),
     "ftray.preload": (*LEAVES, "ftray.runtime_env"),
     "ftray.wire": (*LEAVES, SYSTEM, PORTABILITY, ATOMIC_FILES, "ftray.user_input"),
     **dict.fromkeys(FEATURES, ()),

@@ -54,7 +54,8 @@ NOT_SIMULATED = {
         "api/startup/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
         "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
         "raylet/runtime_envs/pip_settings.py", "raylet/runtime_envs/requirement_files.py",
-        "raylet/workers/other_python.py",
+        "raylet/workers/other_python.py", "raylet/workers/other_python_start.py", "api/startup/project_packing.py",
+        "raylet/runtime_envs/plans.py", "raylet/runtime_envs/copies.py", "raylet/runtime_envs/job_folders.py",
     ),
     "the evidence of checkpoints, which is about real files and a real interpreter": (
         "checkpoints/evidence.py", "checkpoints/packages.py", "checkpoints/sources.py", "checkpoints/watching.py",
@@ -89,7 +90,7 @@ ALLOWED = {
     "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
-    "worker/execution/environment.py": {"time.tzset"},  # runtime environments
+    "worker/execution/environment.py": {"time.tzset", "os.makedirs"},  # runtime environments
     # These are used only if the process owns the interpreter.
     "worker/runtime/interrupts.py": {"global", "_thread.interrupt_main", "time.sleep"},
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter

@@ -1,0 +1,1 @@
+"""Finds the project of a driver, with its packages and editable installations, and describes it for nodes."""

@@ -1,0 +1,146 @@
+"""Decides what a runtime environment needs on this node, and what its workers are told.
+
+Role: shell. `plan_for` looks at paths of the user's, so it runs in a thread.
+
+Rule: a node that has a project's folder or packages under the driver's path uses them in place. Tasks on a shared disk
+thus read and write the user's own files, and nothing is installed twice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from ftray.ids import content_hash
+from ftray.projects.description import TURN_OFF, Folder, Project, project_of
+from ftray.projects.witnesses import is_here
+from ftray.raylet.runtime_envs.installations import installation_key
+from ftray.raylet.workers.other_python import Command
+from ftray.requirements import absolute_paths, sent_files, sent_name
+from ftray.runtime_env import RuntimeEnv, expand
+
+JOB_FOLDERS = "environments/jobs"
+"""Where a session folder has the jobs' copies of their files."""
+STAMPED_FILES_MAX = 20_000
+_WRITTEN_BY_BUILDS = ("build", "__pycache__", "target")
+
+
+class Plan(msgspec.Struct):
+    env: RuntimeEnv
+    project: Project = Project()
+    copied: list[Folder] = []
+    """The project's folders that this node does not have."""
+    linked_sites: list[str] = []
+    """The driver's folders of packages, if this node has them but does not run from them."""
+    pins: str = ""
+    """The URI of `Project.packages`, if this node installs them."""
+    installation: str = ""
+    """The key of the virtual environment, if it needs one."""
+    installs_from_working_dir: bool = False
+
+    @property
+    def start(self) -> tuple[str, str]:
+        """The URI of the package in whose copy tasks start, and the folder in it. Both are empty if there is none."""
+        if "working_dir" in self.env:
+            return self.env["working_dir"], "."
+        return next(((each.uri, each.cwd) for each in self.copied if each.cwd is not None), ("", ""))
+
+    @property
+    def copies(self) -> list[str]:
+        """The packages of which each job gets its own copy."""
+        named = [*self.env.py_modules(), self.env.working_dir(), *(each.uri for each in self.copied)]
+        return [uri for uri in dict.fromkeys(named) if uri.endswith(".zip")]
+
+    @property
+    def uris(self) -> list[str]:
+        return list(dict.fromkeys(filter(None, [*self.env.uris, *self.copies, self.pins, self._metadata])))
+
+    @property
+    def _metadata(self) -> str | None:
+        return None if self._has_drivers_python and not self.copied else self.project.metadata
+
+    @property
+    def _has_drivers_python(self) -> bool:
+        is_same = os.path.dirname(self.project.python) == os.path.dirname(sys.executable)
+        return bool(self.linked_sites) or (is_same and not self.pins)
+
+    @property
+    def command(self) -> list[str]:
+        """The words of `py_executable`. Empty if it only names the interpreter that workers would have anyway."""
+        text = self.env.get("py_executable", "")
+        if text in ("", sys.executable) or (self.project.sites and text == self.project.python):
+            return []
+        import shlex  # Few nodes need it.
+
+        return shlex.split(text)
+
+    def for_workers(self, folders: Mapping[str, str]) -> dict[str, Any]:
+        """What `worker/execution/environment.py` needs of the project. `folders` has this node's for each URI."""
+        in_place = [] if self._has_drivers_python else [x for x in self.project.folders if x not in self.copied]
+        paths = [_join(folders[each.uri], inner) for each in self.copied for inner in each.imports]
+        moved = {each.path: folders[each.uri] for each in self.copied}
+        if self.pins:
+            moved |= dict.fromkeys(self.project.sites, "")
+        uri, inner = self.start
+        return {
+            "cwd": _join(folders[uri], inner) if uri else "",
+            "project_paths": [*paths, *([folders[self._metadata]] if self._metadata else [])],
+            "shared_paths": [_join(each.path, inner) for each in in_place for inner in each.imports],
+            "moved": moved,
+        }
+
+    def launch_command(self, python: str, cwd: str) -> Command:
+        """How to run `py_executable`. `python` is the interpreter that workers would have without it."""
+        words = [python if word == sys.executable else word for word in self.command]
+        variables = expand(self.env.env_vars(), os.environ)
+        path = variables.get("PATH") or os.pathsep.join([os.path.dirname(python), os.environ.get("PATH", os.defpath)])
+        return Command(words, cwd, path, {name: text for name, text in variables.items() if name.startswith("UV_")})
+
+
+def plan_for(env: RuntimeEnv) -> Plan:
+    """Raises ValueError with a message for the user."""
+    project = project_of(env) or Project()
+    plan = Plan(env, project, [each for each in project.folders if each.witness is None or not is_here(each.witness)])
+    sites = list(project.sites)
+    if sites and not plan.command:
+        # The environment of a job's `uv run` goes with that job's files, whereas an installation serves later jobs.
+        lasts = project.problem or not any(f"/{JOB_FOLDERS}/" in site for site in sites)
+        if lasts and all(map(is_here, project.sites.values())):
+            plan.linked_sites = [] if set(sites) <= set(map(os.path.realpath, sys.path)) else sites
+        elif project.packages is None:
+            raise ValueError(f"the packages of the driver's project could not be sent: {project.problem}. {TURN_OFF}")
+        else:
+            plan.pins = project.packages
+    parts: list[object] = [each for each in (plan.pins, plan.linked_sites and project.sites) if each]
+    if env.installer:
+        key, plan.installs_from_working_dir = installation_key(env)
+        field = env[env.installer]
+        paths = [path for path in absolute_paths(env.installer, field) if sent_name(path) not in sent_files(field)]
+        parts += [key, *(list(itertools.islice(_stamps(path), STAMPED_FILES_MAX)) for path in sorted(paths))]
+    if parts:
+        plan.installation = content_hash(ascii(parts).encode()).hex()
+    return plan
+
+
+def _join(folder: str, inner: str) -> str:
+    return os.path.normpath(os.path.join(folder, inner))
+
+
+def _stamps(path: str) -> Iterator[tuple[str, int, int]]:
+    """What changes when a file of this node, or a file in that folder, is written again."""
+    for each in _files_in(path) if os.path.isdir(path) else [path]:
+        with contextlib.suppress(OSError):
+            status = os.stat(each)
+            yield each, status.st_size, status.st_ctime_ns
+
+
+def _files_in(top: str) -> Iterator[str]:
+    for folder, inner, names in os.walk(top):
+        inner[:] = sorted(name for name in inner if "." not in name and name not in _WRITTEN_BY_BUILDS)
+        yield from (os.path.join(folder, name) for name in sorted(names))

@@ -1,0 +1,75 @@
+"""Finds the user's functions that a function or class uses, and the names that their code refers to.
+
+Role: pure. It follows globals, closures, wrappers and methods, within the main program and the module of the function
+itself. It runs no code of the objects that it meets.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from contextlib import suppress
+from opcode import opmap
+from types import CodeType, FunctionType, MethodType
+from typing import Any
+
+OBJECTS_MAX = 10_000
+_IMPORT_NAME = opmap["IMPORT_NAME"]
+
+
+def functions_of(root: Any) -> Iterator[FunctionType]:
+    modules = ("__main__", getattr(root, "__module__", None))
+    seen: set[int] = set()
+    ahead = [root]
+    while ahead and len(seen) < OBJECTS_MAX:
+        value = ahead.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        kind = type(value)
+        if kind is FunctionType:
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # The cell is empty.
+                    ahead.append(cell.cell_contents)
+            module = value.__globals__.get("__name__")
+            if module in modules and not str(module).startswith("ftray."):
+                yield value
+                ahead += [value.__globals__.get(name) for code in _codes(value.__code__) for name in code.co_names]
+        elif issubclass(kind, type):
+            if vars(value).get("__module__") in modules:
+                ahead += [*vars(value).values(), *value.__bases__]
+        elif kind is MethodType or kind is staticmethod or kind is classmethod:
+            ahead.append(value.__func__)
+        elif kind is functools.partial:
+            ahead.append(value.func)
+        elif kind is property:
+            ahead.append(value.fget)
+        else:
+            ahead.append(kind)
+            if callable(value):
+                with suppress(AttributeError):
+                    ahead.append(object.__getattribute__(value, "__dict__").get("__wrapped__"))
+
+
+def globals_read_by(function: FunctionType) -> list[str]:
+    return [name for code in _codes(function.__code__) for name in _operands(code, "LOAD_GLOBAL", "LOAD_NAME")]
+
+
+def modules_imported_by(function: FunctionType) -> list[str]:
+    """The modules in the function's own `import` statements."""
+    importing = [code for code in _codes(function.__code__) if _IMPORT_NAME in code.co_code[::2]]
+    return [name for code in importing for name in _operands(code, "IMPORT_NAME")]
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from _codes(constant)
+
+
+@functools.lru_cache(maxsize=1024)
+def _operands(code: CodeType, *operations: str) -> tuple[str, ...]:
+    import dis
+
+    return tuple(each.argval for each in dis.get_instructions(code) if each.opname in operations)
