@@ -478,12 +478,9 @@ def _begin(
     address, new_node = _apply_environment(address, new_node)
     if address is not None and (client_address := _client_address(address)):
         _reject_node_options(address, new_node)
-        if trace or checkpoint_dir:
-            raise ValueError(
-                f"a client cannot have {'a trace' if trace else 'a checkpoint_dir'}: run the program with `ftray job "
-                "submit`, or join the cluster with its plain HOST:PORT"
-            )
-        return _begin_client(client_address, namespace, log_to_driver, runtime_env, system_config)
+        if not (trace or checkpoint_dir):
+            return _begin_client(client_address, namespace, log_to_driver, runtime_env, system_config)
+        _check_driver_instead(address, "a trace" if trace else "a checkpoint_dir")
     if address is not None and "://" in address:
         address = _without_url(address)
     own_cluster = address in (None, "local")
@@ -532,6 +529,22 @@ def _client_address(address: str) -> str:
     if not separator or scheme not in CLIENT_SCHEMES or rest == "auto" or rest.startswith(("/", ".", "unix:", "tcp:")):
         return ""
     return f"{CLIENT_SCHEMES[scheme]}://{rest}"
+
+
+def _check_driver_instead(address: str, option: str) -> None:
+    """Before there were clients, `ftray://` joined as a driver. It still does so with an option that needs one."""
+    import logging
+
+    if not address.strip().startswith("ftray://"):
+        raise ValueError(
+            f"a client cannot have {option}: run the program with `ftray job submit`, or join the cluster with its "
+            "plain HOST:PORT"
+        )
+    logging.getLogger("ftray").warning(
+        "a client cannot have %s, so this program joins as a driver, which all nodes must be able to reach. Behind a "
+        "tunnel, run it with `ftray job submit`",
+        option,
+    )
 
 
 def _begin_client(

@@ -306,7 +306,8 @@ def reduce_random_function(method: Any) -> Any:
     for name in ("random", "numpy.random"):
         module = sys.modules.get(name)
         if module is not None and vars(module).get(method.__name__) is method:
-            return getattr, (module, method.__name__)
+            reduction: tuple[Any, ...] = (getattr, (module, method.__name__))
+            return reduction
     return NotImplemented
 
 

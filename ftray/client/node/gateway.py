@@ -124,7 +124,7 @@ class Gateway:
             self._refuse(link, admission.UNAVAILABLE, text)
             return
         try:
-            self._start(ProxyStart(secret, program, config, self._describe(), self._reactor.token))
+            self._start(ProxyStart(secret, program, config, self._describe(), link.token))
         except OSError as error:
             self._refuse(link, admission.UNAVAILABLE, f"the node cannot start a process for this client: {error}")
         else:

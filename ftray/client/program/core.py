@@ -83,6 +83,7 @@ class ClientCore(Core):
             m.Output: self._on_output,
             m.Logged: self._on_logged,
             m.Ended: self._on_ended,
+            m.Rotated: lambda message, payload: dialler.on_rotated(message.record),
         }
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -21,8 +21,14 @@ from ftray.api.importing import load
 from ftray.api.lifecycle import REGISTER_TIMEOUT_S
 from ftray.client.proxy.connection import ClientConnection
 from ftray.client.transport.admission import REQUEST_BYTES_MAX, ProxyStart
+from ftray.client.transport.messages import Opened, Rotated
 from ftray.exceptions import ClientDisconnectedError, FtrayError
+from ftray.gcs import token_steps
+from ftray.wire.keyring import Keyring
 from ftray.wire.paths import received
+from ftray.wire.tokens import Phase, Tokens
+
+TOKEN_CHECK_S = 0.5
 
 
 def main() -> None:
@@ -39,11 +45,19 @@ def main() -> None:
     os._exit(0)  # Other threads may still wait for objects.
 
 
+def _forward_rotations(connection: ClientConnection, keyring: Keyring, token: bytes) -> None:
+    """Gives the client each new token, without which it could not resume. `token` is the one that it has."""
+    while True:
+        if (latest := keyring.read().in_use) != token:
+            connection.send(Rotated(token_steps.encode(Tokens(latest, token, Phase.SWITCHED))))
+            token = latest
+        system.sleep(TOKEN_CHECK_S)
+
+
 def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     from ftray.api.startup import joining
     from ftray.client.proxy.output import OutputForwarder
     from ftray.client.proxy.requests import LEFT, Requests
-    from ftray.client.transport.messages import Opened
     from ftray.serialization.errors import error_payload
     from ftray.worker.rpc import import_paths
 
@@ -67,6 +81,7 @@ def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     opened = Opened(runtime.worker_id, runtime.endpoint, runtime.job_id, runtime.namespace, start.config, start.node)
     connection.send(opened)
     connection.serve(requests.handle)
+    connection.run_in_thread("tokens", _forward_rotations, connection, runtime.reactor.keyring, start.token)
     reason = connection.wait_for_end(lambda: runtime.close_reason)
     joining.leave(core, node_ends=False, failure=None if reason == LEFT else ClientDisconnectedError(reason))
     output.flush()

@@ -30,6 +30,7 @@ from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_GATEWAY, ClientHandshake, python_mismatch
 from ftray.wire.messages import ToolQuery, ToolReply, decode, encode
 from ftray.wire.tls_setting import tls_dir_of
+from ftray.wire.tokens import Tokens
 
 STEP_TIMEOUT_S = 10.0
 START_TIMEOUT_S = 60.0
@@ -49,6 +50,8 @@ class Dialler:
         self._secret = system.urandom(admission.SECRET_BYTES)
         self._token = b""
         self._tls_dir = ""
+        self._tokens: list[bytes] = []
+        """The session's first token, and those that have replaced it."""
 
     def open(self, program: Program, meanwhile: Callable[[], object]) -> Any:
         """Has the first head that answers start a proxy, and returns the socket. `meanwhile` runs during that start.
@@ -56,6 +59,7 @@ class Dialler:
         Raises ClusterNotFoundError, AuthenticationError, ProtocolVersionError, and ValueError for a bad variable.
         """
         self._read_credentials()
+        self._tokens = [self._token]
         payload = msgspec.msgpack.encode(program)
         if len(payload) > admission.REQUEST_BYTES_MAX:
             raise ValueError(f"sys.path and the namespace together exceed {admission.REQUEST_BYTES_MAX:,} bytes")
@@ -77,6 +81,8 @@ class Dialler:
         """Tries each route once. Raises ClientDisconnectedError if the session is over, and else ConnectionError."""
         with contextlib.suppress(FtrayError, ValueError):  # Otherwise the earlier ones still serve.
             self._read_credentials()
+        if self._token in self._tokens:
+            self._token = self._tokens[-1]
         failures = []
         refusals = 0
         for route in list(self._routes):
@@ -92,6 +98,11 @@ class Dialler:
         if refusals == len(failures):
             raise ClientDisconnectedError(f"the cluster or its token has been replaced ({'; '.join(failures)})")
         raise ConnectionError("; ".join(failures))
+
+    def on_rotated(self, record: bytes) -> None:
+        from ftray.gcs.token_steps import follow  # Few sessions see a rotation.
+
+        self._tokens.append(follow(Tokens(self._tokens[-1]), record, ANY_CLUSTER).new)
 
     def _read_credentials(self) -> None:
         """Takes them from the environment, or else from a node of that cluster on this machine."""

@@ -247,10 +247,16 @@ class Ended(Message, tag=28):
     reason: str
 
 
+class Rotated(Message, tag=29):
+    """The cluster has a new token. The record (`gcs/token_steps.py`) has it encrypted with the client's last one."""
+
+    record: bytes
+
+
 FromClient: TypeAlias = (
     Template | Submit | Put | Export | DropCode | Hold | Release | Await | Fetch | ItemsRead | Call | Loaded | Leave
 )
-FromProxy: TypeAlias = Opened | Resolved | Stored | Fetched | Items | Reply | Output | Logged | Ended
+FromProxy: TypeAlias = Opened | Resolved | Stored | Fetched | Items | Reply | Output | Logged | Ended | Rotated
 Frame: TypeAlias = tuple[Any, Payload]
 
 _encode = msgspec.msgpack.Encoder().encode

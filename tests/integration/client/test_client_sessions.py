@@ -18,6 +18,8 @@ from support.other_systems import run_as
 from support.processes import is_running, wait_for_file, wait_until
 
 import ftray
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.rotation import Rotation
 from ftray.client.transport import admission
 from ftray.client.transport import messages as m
 from ftray.cluster_utils import Cluster
@@ -173,7 +175,8 @@ def test_a_client_is_told_why_it_is_refused(cluster: Cluster, tunnel: Tunnel, mo
     check(AuthenticationError, "viewer")
     monkeypatch.setenv("FTRAY_TOKEN", cluster.token)
     check(ValueError, "describe a new node", num_cpus=1)
-    check(ValueError, "a client cannot have a trace", trace=True)
+    with pytest.raises(ValueError, match="a client cannot have a trace"):
+        ftray.init(f"ftray+http://{cluster.address}", trace=True)
     monkeypatch.setattr(admission, "own_version", lambda: "9.9")
     check(ProtocolVersionError, f"this program has ftray 9.9, but the cluster has {ftray.VERSION}")
     monkeypatch.setattr(handshake, "PYTHON_MINOR", 99)
@@ -256,6 +259,8 @@ def test_output_for_a_client_that_does_not_read_is_dropped(cluster: Cluster, tmp
 PORTABLE_PROGRAM = """
 import asyncio, signal, sys, threading
 import ftray
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.rotation import Rotation
 from ftray.util.executor import FtrayExecutor
 
 ftray.init(sys.argv[1], runtime_env={"working_dir": ".", "env_vars": {"COLOUR": "red"}})
@@ -305,3 +310,28 @@ def test_rays_scheme_works_under_the_alias(cluster: Cluster, tunnel: Tunnel, tmp
     command = [sys.executable, "-m", "ftray.cli", "run", str(script)]
     assert subprocess.check_output(command, env={**os.environ, "FTRAY_TOKEN": cluster.token}, text=True) == "True\n"
     assert tunnel.connections == 1
+
+
+@pytest.mark.slow
+def test_a_client_resumes_after_a_rotation_of_the_token() -> None:
+    with Cluster(1, 0, head_num_cpus=1, fsync=False) as own, Tunnel(head_address(own)) as tunnel:
+        with client_of(own, tunnel.address):
+            journal = new_journal()
+            head = ClusterAddress((f"tcp:{head_address(own)}",), bytes.fromhex(own.token))
+            with ClusterConnection(head) as connection:
+                rotation = Rotation(connection)
+                rotation.switch()
+                rotation.retire()
+            wait_until(lambda: rotation.tokens.new in get_core().runtime.proxy.dialler._tokens)
+            tunnel.cut()
+            tunnel.is_open = True
+            assert ftray.get(journal.add.remote("a")) == 1
+            assert tunnel.connections > 1
+
+
+@pytest.mark.slow
+def test_a_program_with_checkpoints_still_joins_as_a_driver(cluster: Cluster, tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setenv("FTRAY_TOKEN", cluster.token)
+    with ftray.init(f"ftray://{head_address(cluster)}", checkpoint_dir=tmp_path):
+        assert ftray.get(remote(lambda: 7, checkpoint=True)()) == 7
+    assert "joins as a driver" in caplog.text

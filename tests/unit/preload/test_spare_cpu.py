@@ -1,3 +1,5 @@
+"""A library server waits for a CPU that the node's processes leave free."""
+
 from __future__ import annotations
 
 import pytest
