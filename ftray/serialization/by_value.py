@@ -303,11 +303,11 @@ def reduce_random_function(method: Any) -> Any:
     generator, every worker would draw the same numbers. NotImplemented for anything else."""
     if type(method.__self__).__name__ not in ("Random", "RandomState"):
         return NotImplemented
+    function_name = getattr(method, "__name__", "")
     for name in ("random", "numpy.random"):
         module = sys.modules.get(name)
-        if module is not None and vars(module).get(method.__name__) is method:
-            reduction: tuple[Any, ...] = (getattr, (module, method.__name__))
-            return reduction
+        if module is not None and vars(module).get(function_name) is method:
+            return getattr, (module, function_name)
     return NotImplemented
 
 
