@@ -335,3 +335,20 @@ def test_a_program_with_checkpoints_still_joins_as_a_driver(cluster: Cluster, tm
     with ftray.init(f"ftray://{head_address(cluster)}", checkpoint_dir=tmp_path):
         assert ftray.get(remote(lambda: 7, checkpoint=True)()) == 7
     assert "joins as a driver" in caplog.text
+
+
+@pytest.mark.slow
+def test_results_of_a_lost_node_are_rebuilt_and_a_second_client_is_refused() -> None:
+    with Cluster(1, 0, head_num_cpus=0, fsync=False, config={"clients_max": 1}) as own:
+        node = own.add_node(1)
+        with client_of(own):
+            data = remote(lambda: os.urandom(1_000_000))()
+            start = remote(lambda x: x[:8])(data)
+            ftray.wait([data, start], num_returns=2)
+            own.remove_node(node, allow_graceful=False)
+            own.add_node(1)
+            assert ftray.get(data)[:8] == ftray.get(start)
+            program = f"import ftray; ftray.init('ftray://{head_address(own)}')"
+            variables = {**os.environ, "FTRAY_TOKEN": own.token}
+            second = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True)
+            assert "limit of 1 clients" in second.stderr
