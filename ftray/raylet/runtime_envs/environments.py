@@ -379,7 +379,8 @@ class Environments:
             part.users += 1
         if plan.copies:
             owner = plan.env.env_vars().get(FILES_OWNER_VARIABLE) or environment.job_id.hex() or environment.key
-            environment.job_folder = self.job_folders.hold(owner, environment.job_id)
+            content = environment.packages[plan.copies[-1]].digest.hex()
+            environment.job_folder = self.job_folders.hold(owner, environment.job_id, content)
             if uri := plan.start[0]:
                 environment.job_folder.working_dirs.add(environment.packages[uri].digest.hex())
 

@@ -43,6 +43,7 @@ class JobFolder:
         self.working_dirs: set[str] = set()
         """The copies in which tasks start."""
         self.turn = trio.StrictFIFOLock()
+        """Held while a thread uses `path`."""
         self.expiry: Timer | None = None
         """Set while nothing needs the folder."""
         self.kept_bytes = 0
@@ -59,8 +60,11 @@ class JobFolders:
         self._removed: dict[str, str] = {}
         """Why the written files of these owners are gone."""
 
-    def hold(self, owner: str, job_id: bytes) -> JobFolder:
-        folder = self._folders.setdefault(owner, JobFolder(owner, os.path.join(self.root, owner)))
+    def hold(self, owner: str, job_id: bytes, content: str) -> JobFolder:
+        """`content` is the hash of a package that the job copies."""
+        folder = self._folders.get(owner)
+        if folder is None:
+            folder = self._folders[owner] = JobFolder(owner, self._free_path(owner, content))
         folder.job_ids.add(job_id)
         folder.users += 1
         folder.kept_bytes = 0
@@ -68,6 +72,20 @@ class JobFolders:
             folder.expiry.cancel()
             folder.expiry = None
         return folder
+
+    def _free_path(self, owner: str, content: str) -> str:
+        """Gives the next run of the same files the same path, unless that is in use. The keys of checkpoints and the
+        preloaded libraries depend on it. A finished job's folder is moved out of the way."""
+        path = os.path.join(self.root, f"run-{content[:12]}")
+        for other in self._folders.values():
+            if other.path == path:
+                if other.expiry is not None and not other.turn.locked():
+                    with contextlib.suppress(OSError):
+                        os.rename(path, os.path.join(self.root, other.owner))
+                        other.path = os.path.join(self.root, other.owner)
+                        return path
+                return os.path.join(self.root, owner)
+        return os.path.join(self.root, owner) if os.path.lexists(path) else path
 
     def drop(self, folder: JobFolder) -> None:
         folder.users -= 1
@@ -161,7 +179,10 @@ class JobFolders:
         folder = self._folders.get(asked.owner)
         if folder is None or asked.copy not in folder.working_dirs:
             raise ValueError("this node has no such folder of the job")
-        read = partial(copies.read_piece, os.path.join(folder.path, asked.copy), asked.path, asked.offset)
+
+        def read() -> tuple[bytes, int, int]:
+            return copies.read_piece(os.path.join(folder.path, asked.copy), asked.path, asked.offset)
+
         query.reply_from_thread(self._services, folder.turn, read)
 
     def on_delete(self, query: Query[DeleteJobFiles]) -> None:

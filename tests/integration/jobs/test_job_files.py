@@ -90,9 +90,14 @@ def test_a_viewer_gets_no_files(cluster: Cluster) -> None:
 
 def test_a_node_keeps_only_written_folders_within_its_limit(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
     client = client_of(cluster)
+    (upload / "main.py").unlink()  # No other test has these files.
     unchanged = run(client, upload, "pwd -P")[1].strip()
     eventually(lambda: not os.path.exists(unchanged))
-    older, newer = (run(client, upload, f"truncate -s {LIMIT_BYTES * 2 // 3} data; pwd -P") for _ in range(2))
+    command = f"truncate -s {LIMIT_BYTES * 2 // 3} data; pwd -P"
+    older = run(client, upload, command)
+    assert older[1].strip() == unchanged  # Checkpoints that depend on `__file__` stay valid.
+    (upload / "log").unlink()
+    newer = run(client, upload, command)
     eventually(lambda: not os.path.exists(older[1].strip()))
     assert "job_files_bytes_max" in client.fetch_job_files(older[0], tmp_path)["problems"][0]
     assert os.path.exists(newer[1].strip())
