@@ -101,7 +101,12 @@ def further_servers(known: list[Server], asked: Server, published: Iterable[str]
 def _own_session() -> str:
     lifecycle = sys.modules.get("ftray.api.lifecycle")
     session = lifecycle.current_session() if lifecycle is not None else None
-    return str(session.session_dir) if session is not None else ""
+    if session is None:
+        return ""
+    address = str(session.address_info["address"])
+    if address.startswith(("ftray://", "ftray+")):  # A client's session folder is on another machine.
+        return address.replace("ftray+http", "http")
+    return str(session.session_dir)
 
 
 def _is_http(part: str) -> bool:

@@ -34,7 +34,7 @@ from ftray.cli.options import (
 )
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
 from ftray.cli.tables import date_time
-from ftray.exceptions import ClusterNotFoundError
+from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.submissions import GRACE_S_MAX
 from ftray.wire.text import plain, visible
 
@@ -160,6 +160,9 @@ def _follow(client: JobSubmissionClient, job_id: str) -> str:
     except KeyboardInterrupt:
         remedy = f"it keeps running; to stop it: ftray job stop {visible(shlex.quote(job_id))}"
         raise Failure("no longer following the job", remedy, INTERRUPTED, submission_id=job_id) from None
+    except AuthenticationError as error:  # The token was rotated.
+        remedy = f"the job keeps running; with the new token: ftray job logs --follow {visible(shlex.quote(job_id))}"
+        raise Failure(str(error), remedy, submission_id=job_id) from None
 
 
 def exit_code_of(job: JobDetails) -> int:

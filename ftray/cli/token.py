@@ -5,6 +5,7 @@ Role: shell. Standard output gets only the token, so that a script can capture i
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +18,7 @@ from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Amount, Connect, on_cluster
 from ftray.cli.output import Failure, tell, warn
 from ftray.exceptions import FtrayError
+from ftray.portability.platforms import IS_LINUX
 from ftray.wire.text import visible
 from ftray.wire.tokens import Phase, Tokens
 
@@ -86,6 +88,19 @@ def _explained(again: str, **details: Any) -> Iterator[None]:
         raise Failure(visible(str(error)), **details) from None
 
 
+def _update_records(tokens: Tokens) -> None:
+    """Puts the new token where `ftray up` has stored the old one on this machine."""
+    if not IS_LINUX:
+        return
+    from ftray.ssh.record import replace_token
+
+    try:
+        for path in replace_token(tokens.old.hex(), tokens.new.hex()):
+            tell(f"In this shell, run: source {shlex.quote(str(path))}", err=True)
+    except OSError as error:
+        warn(f"the token that `ftray up` has stored cannot be updated ({error}): run `ftray up` again")
+
+
 @command.command("show")
 @click.option("--viewer", is_flag=True, help="Print the viewer token instead.")
 @on_cluster(_show)
@@ -122,6 +137,7 @@ def rotate(connect: Connect, viewer: bool, keep_old: bool, wait: float, force: b
         tell(token)  # The user has it before the old one stops working.
         if not viewer:
             tell("Put it into FTRAY_TOKEN, and wherever nodes start from. The viewer token is new too.", err=True)
+            _update_records(rotation.tokens)
         if not keep_old:
             with _explained("`ftray token retire` with the new token", token=token):
                 rotation.retire()

@@ -49,6 +49,15 @@ def recorded_names() -> list[str]:
     return sorted(map(os.path.dirname, glob.glob(f"*/{FILE}", root_dir=_root())))
 
 
+def replace_token(old: str, new: str) -> list[Path]:
+    """Updates the records that have a rotated token. Returns their files for the shell."""
+    records = [Record(name) for name in recorded_names()]
+    outdated = [each for each in records if (found := each.credentials()) is not None and found.token == old]
+    for record in outdated:
+        write_private(record.token_file, new)
+    return [record.env_file for record in outdated]
+
+
 def expiry_of(credentials: Credentials) -> datetime:
     """When the certificate ends. A damaged one has ended long ago."""
     try:

@@ -92,6 +92,7 @@ def test_hosts_fail_in_each_way_and_the_next_up_finishes_the_work() -> None:
         assert count(team) == 1
 
         rotated = team.connected(*FTRAY, "token", "rotate")
+        assert team.connected("printenv", "FTRAY_TOKEN") == rotated
         team.hosts["c"].run("mount", "-o", "remount,size=1g", HOME)
         team.write_file("abc", settings)
         second = team.up()
@@ -136,7 +137,7 @@ def test_up_repairs_a_power_cut_a_lost_disk_and_a_lost_machine() -> None:
         assert heads(first) == "abc" and count(team) == 1
 
         team.ssh("a", ".ftray/team/a/bin/ftray", "stop")
-        team.connected(*FTRAY, "token", "rotate", "--force", "--wait=3")  # Neither a nor the laptop gets this token.
+        team.connected(*FTRAY, "token", "rotate", "--force", "--wait=3")  # Host a does not get this token.
         for name in "abc":
             team.hosts[name].power_off()
         team.write_file("abcd")
