@@ -15,6 +15,7 @@ from support.sshd import SshClient, SshServer, file_on
 
 import ftray
 from ftray.admin import certificates
+from ftray.admin.dashboard_servers import find_servers
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import ClientDisconnectedError, ClusterNotFoundError, TlsError
 
@@ -70,6 +71,7 @@ def test_through_a_reverse_proxy_and_the_dashboard(cluster: Cluster, monkeypatch
         proxy.cut_after_bytes = 1_500_000
         with client_of(plain, address):
             check_round_trip()
+            assert [each.url for each in find_servers(None)] == [f"https://localhost:{proxy.port}"]
 
 
 def test_a_client_without_the_certificates_is_told(cluster: Cluster, monkeypatch) -> None:

@@ -30,6 +30,7 @@ OF_PROCESSES = [*declared_in(process_queries), ProcessFactsWanted, Notice, Spill
 
 NODE_FORMS = """
 actor_states
+announce_stop
 archive_feed samples=0 logs={}
 archive_files node_ids glob='*'
 archive_read node_id file
