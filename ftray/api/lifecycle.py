@@ -366,6 +366,8 @@ def has_lost_session() -> bool:
 def _clear_lost_session() -> None:
     """Frees what is left of a session that has lost its node or cluster."""
     global _lost_reason
+    if _session is not None and _session._ftray_core.is_client:
+        _session._ftray_core.await_proxy()
     if _session is not None and (runtime := _session._ftray_core.runtime).closed:
         shutdown()
         _lost_reason = runtime.close_reason

@@ -111,6 +111,8 @@ class Shutdown:
         terminated_at = None
         async for signum in signals:
             reason = f"{signal.Signals(signum).name} arrived"
+            if signum == signal.SIGINT:
+                reason += ", from `ftray stop` or Ctrl-C"
             if signum == signal.SIGTERM and self._spec.outlasts_sigterm:
                 with self._services.locked():
                     self._processes.forker.send(Terminating())  # The workers have got it too, and must stay.

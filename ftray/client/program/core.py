@@ -39,6 +39,8 @@ log = logging.getLogger("ftray.worker")
 
 T = TypeVar("T")
 
+ANSWER_WAIT_S = 5.0
+"""How long a further `init` waits to hear of the session. It exceeds the pause between attempts to reconnect."""
 LEAVE_WAIT_S = 5.0
 """How long `shutdown` waits for a proxy that takes nothing more."""
 
@@ -163,6 +165,13 @@ class ClientCore(Core):
         self.submitter.adopt_config()
         self.gcs.set_endpoints(opened.node["gcs_endpoints"])
         self._opened.give(opened)
+
+    def await_proxy(self) -> None:
+        """Waits briefly until the proxy answers or is known to be gone. Only a new connection shows the latter."""
+        answer = Answer()
+        with self.runtime.lock:
+            self.runtime.proxy.request(answer.give, operations.ping)
+        block(self.runtime.reactor, answer.waiter, ANSWER_WAIT_S)
 
     def _on_ended(self, ended: m.Ended, payload: m.Payload) -> None:
         if payload and isinstance(error := load_task_error(payload), FtrayError):

@@ -20,6 +20,10 @@ from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.submission.actor_creation import Deps
 
 
+def ping(callback: Callable[[bool], None]) -> None:
+    callback(True)
+
+
 def ask_gcs(core: Core, method: str, arguments: dict[str, Any], callback: Callable[[Any], None]) -> None:
     getattr(core.gcs.client, method)(**arguments, callback=callback)
 

@@ -21,11 +21,12 @@ from ftray.api.importing import load
 from ftray.api.lifecycle import REGISTER_TIMEOUT_S
 from ftray.client.proxy.connection import ClientConnection
 from ftray.client.transport.admission import REQUEST_BYTES_MAX, ProxyStart
-from ftray.client.transport.messages import Opened, Rotated
+from ftray.client.transport.messages import Ended, Opened, Rotated
 from ftray.exceptions import ClientDisconnectedError, FtrayError
 from ftray.gcs import token_steps
 from ftray.wire.keyring import Keyring
 from ftray.wire.paths import received
+from ftray.wire.text import shown
 from ftray.wire.tokens import Phase, Tokens
 
 TOKEN_CHECK_S = 0.5
@@ -83,6 +84,9 @@ def _serve(connection: ClientConnection, start: ProxyStart) -> None:
     connection.serve(requests.handle)
     connection.run_in_thread("tokens", _forward_rotations, connection, runtime.reactor.keyring, start.token)
     reason = connection.wait_for_end(lambda: runtime.close_reason)
+    if reason != LEFT:  # A node that stops does not wait for the rest.
+        output.flush()
+        connection.send(Ended(shown(reason)))
     joining.leave(core, node_ends=False, failure=None if reason == LEFT else ClientDisconnectedError(reason))
     output.flush()
     connection.close(reason)

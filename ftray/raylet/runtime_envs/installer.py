@@ -244,9 +244,12 @@ def build(request: InstallRequest, secrets: list[str]) -> int:
         request.working_dir = shutil.copytree(request.working_dir, str(scratch / "working_dir"))
     if request.pins:
         pins = msgspec.json.decode(Path(request.pins, PINS_FILE).read_bytes(), type=Pins)
+        # An extra index of the node may have a package in other versions than the pinned one.
+        variables = {"UV_INDEX_STRATEGY": os.environ.get("UV_INDEX_STRATEGY", "unsafe-first-match"), **request.env_vars}
         try:
             for step in pins.steps(sysconfig.get_platform(), request.pins):
-                Installer(msgspec.structs.replace(request, tool="uv", field=step), layer, scratch, secrets).run()
+                part = msgspec.structs.replace(request, tool="uv", field=step, env_vars=variables)
+                Installer(part, layer, scratch, secrets).run()
         except InstallError as error:
             raise InstallError(f"{error}\nThese are the packages that uv has given the driver. {TURN_OFF}.") from None
     if request.tool:

@@ -352,3 +352,25 @@ def test_results_of_a_lost_node_are_rebuilt_and_a_second_client_is_refused() -> 
             variables = {**os.environ, "FTRAY_TOKEN": own.token}
             second = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True)
             assert "limit of 1 clients" in second.stderr
+
+
+@pytest.mark.slow
+def test_a_client_is_told_that_its_head_stops() -> None:
+    with Cluster(1, 0, head_num_cpus=1, fsync=False) as own, client_of(own):
+        ftray.get(remote(lambda: 1)())
+        endless = remote(lambda: signal.pause())()
+        own.stop_head(0, signal.SIGINT)
+        with pytest.raises(ClientDisconnectedError):
+            ftray.get(endless, timeout=30)
+
+
+@pytest.mark.slow
+def test_init_replaces_a_session_that_has_ended_while_the_client_was_away(cluster: Cluster, tunnel: Tunnel) -> None:
+    with client_of(cluster, tunnel.address):
+        pid = proxy_pid()
+        tunnel.cut()
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(pid))
+        tunnel.is_open = True
+        with ftray.init(tunnel.address, ignore_reinit_error=True):
+            assert proxy_pid() != pid
