@@ -68,6 +68,7 @@ class SimLink:
 
     decoder = FrameDecoder(0)
     """Always empty: simulated messages arrive whole."""
+    is_viewer = False
 
     def __init__(self, process: Process, remote: str, role: int, number: int) -> None:
         assert process.reactor is not None

@@ -31,7 +31,7 @@ HARMLESS = {
     "token show",
     "status", "dashboard", "list", "get", "summary", "history", "memory", "stack", "debug", "timeline", "logs",
     "job submit", "job status", "job logs", "job list", "heads list", "heads add", "heads transfer", "heads backup",
-    "export-actor", "usage", "profile",
+    "export-actor", "usage", "profile", "job fetch",
 }  # fmt: skip
 
 

@@ -61,7 +61,7 @@ def test_a_lease_in_setup_survives_a_reconnect_of_its_owners_node() -> None:
     rest: Any = SimpleNamespace(
         now_ms=float, call_later=lambda delay_ms, work: None, by_id={}, deferred_demands={},
         gpus=NO_GPUS, accelerators={}, node_id=b"here", labels={},
-        hold=lambda text: environment, retain=lambda environment: None,
+        hold=lambda text, job_id: environment, retain=lambda environment: None,
         uses={}, choose=lambda use: (None, False),
     )  # fmt: skip
     setups = WorkerSetups(rest, clients, rest, pool, rest, rest)
