@@ -48,19 +48,30 @@ def script_of(word: str) -> str:
 
 
 class _Verbatim(click.Command):
-    """Leaves all words to Python, unless the first asks for help."""
+    """Leaves all words to Python, unless the first asks for help or for the check."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args[:1] in (["-h"], ["--help"]):
             return super().parse_args(ctx, args[:1])
+        if args and args[0].partition("=")[0] == "--check":
+            return super().parse_args(ctx, [*args[0].split("=", 1), *args[1:]])
         return super().parse_args(ctx, ["--", *args])
 
 
 @click.command(
-    cls=_Verbatim, options_metavar="[PYTHON OPTIONS]", epilog="Exit codes: the program's, or 2 for a usage error."
+    cls=_Verbatim,
+    options_metavar="[PYTHON OPTIONS]",
+    epilog="Exit codes: the program's, or 2 for a usage error. With --check, 1 if a use of Ray would fail or a file "
+    "could not be checked.",
+)
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Run nothing: read the files, notebooks and folders that follow, and list each use of Ray that would fail. "
+    "It must come first.",
 )
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="(SCRIPT | -m MODULE | -c CODE) [ARGS]...")
-def command(words: tuple[str, ...]) -> None:
+def command(words: tuple[str, ...], check: bool) -> None:
     """Run a Python program in which `import ray` gives ftray.
 
     It takes the same arguments as `python`. The alias also holds in the program's tasks and actors on all nodes, and in
@@ -72,7 +83,12 @@ def command(words: tuple[str, ...]) -> None:
       ftray run -m pytest tests/
       ftray run serve status                        # an installed command
       FTRAY_ADDRESS=HOST:6380 ftray run train.py    # on a running cluster
+      ftray run --check .                           # what would fail in this project?
     """
+    if check:
+        from ftray.cli.run_check import check_paths
+
+        sys.exit(check_paths(words))
     if not words:
         raise click.UsageError("name a script, or a module with -m")
     check_python_options(words)

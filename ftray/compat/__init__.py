@@ -13,6 +13,7 @@
 | `patches` | attributes and values of ftray's own classes that differ under the alias |
 | `resources` | nodes and resources as Ray reports them |
 | `raylibs/` | loads Tune, Train, Data, Serve and RLlib from the installed Ray |
+| `check/` | `ftray run --check`: finds what would fail in a project's source |
 | `inheritance`, `startup/` | carry the alias to workers and child processes |
 
 Rule: every aliased Python process imports this package at startup, so it imports almost nothing.

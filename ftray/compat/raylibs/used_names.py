@@ -2,6 +2,7 @@
 
 Role: shell. It reads the source, and looks each name up under the alias. It sees imports, dotted names that begin with
 `ray`, and the attributes of a few objects that are known by their variables' names. It cannot see a changed meaning.
+`ftray run --check` looks up the names in a user's project with the same `look_up`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import warnings
 from collections.abc import Iterator
 from importlib import import_module
 from types import ModuleType
+from typing import NamedTuple
 
 from ftray.compat.raylibs.versions import LIBRARIES
 
@@ -21,8 +23,9 @@ OBJECTS = {
     "core_worker": "ftray.compat.raylibs.process:CoreWorker",
     "global_node": "ftray.compat.raylibs.process:Node",
     "global_worker": "ftray.compat.ray_only._private.worker:Worker",
+    "get_runtime_context()": "ftray.api.context:RuntimeContext",
 }
-"""The name of a variable or attribute, without leading underscores -> the class of its value."""
+"""The name of a variable, attribute or call, without leading underscores -> the class of its value."""
 CLASSES = {"includes/object_ref.pyi": "ObjectRef", "_private/object_ref_generator.py": "ObjectRefGenerator"}
 """Files of Ray's core -> the class that they declare. A library may use its private methods on any variable."""
 OPTIONAL = (
@@ -31,6 +34,12 @@ OPTIONAL = (
 )  # fmt: skip
 """Names, with all below them, that the tested versions use only in Ray's own tests, with further packages, or for
 what cannot happen on ftray."""
+
+
+class Missing(NamedTuple):
+    name: str
+    """The dotted name up to its first part that does not exist."""
+    error: Exception
 
 
 def missing_names(ray_folder: str, library: str) -> list[str]:
@@ -49,8 +58,8 @@ def missing_names(ray_folder: str, library: str) -> list[str]:
     used.update(f"ray.{methods[name]}.{name}" for name in (attributes - defined) & methods.keys())
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        missing = {_missing_part(name) for name in sorted(used) if not _is_exempt(name)}
-    return sorted(name for name in missing if name is not None)
+        found = [look_up(name) for name in sorted(used) if not _is_exempt(name)]
+    return sorted({each.name for each in found if isinstance(each, Missing)})
 
 
 def _is_exempt(name: str) -> bool:
@@ -99,23 +108,33 @@ def _names_in(node: ast.AST) -> Iterator[str]:
             yield f"{variable}.{node.attr}"
 
 
-def _missing_part(name: str) -> str | None:
-    """The name up to its first part that does not exist. What follows an object or a property is not looked up."""
+def look_up(name: str) -> object:
+    """Returns the value of a dotted name, or `Missing`. No property is evaluated: an object of `OBJECTS` is looked up
+    in its class, and the result is None for what follows any other object."""
     found, *rest = name.split(".")
-    where, _, cls = OBJECTS.get(found, "ray:").partition(":")
-    value = getattr(import_module(where), cls) if cls else import_module(where)
+    value = _class_of(found) or import_module("ray")
     for part in rest:
+        owner = _class_of(found.rpartition(".")[2]) if not isinstance(value, ModuleType) else None
         found = f"{found}.{part}"
+        if owner is not None and part not in getattr(value, "__dict__", ()):
+            value = owner
+        if part.endswith("()") or not isinstance(value, ModuleType | type):
+            value = None
+            continue
+        import_error = None
         if isinstance(value, ModuleType):
             try:
                 value = import_module(found)
                 continue
-            except ImportError:
-                pass
-        elif not isinstance(value, type):
-            return None
+            except ImportError as error:
+                import_error = error
         try:
             value = getattr(value, part)
-        except (AttributeError, ImportError):
-            return found
-    return None
+        except (AttributeError, ImportError) as error:
+            return Missing(found, import_error or error)
+    return value
+
+
+def _class_of(variable: str) -> object:
+    where, _, cls = OBJECTS.get(variable.lstrip("_"), "").partition(":")
+    return getattr(import_module(where), cls) if cls else None
