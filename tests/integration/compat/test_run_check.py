@@ -54,7 +54,7 @@ SAMPLES = {
         from ray import tune  # fails: pip install 'ray[tune]
         tune.run()
         import ray.serve.llm  # fails: does not run on ftray
-        from ray.util.timer import _Timer  # fails: pip install
+        from ray.widgets import Template  # fails: pip install
     """,
     "scopes": """
         def early():
