@@ -10,6 +10,7 @@
 | --- | --- |
 | `finder` | resolves `ray` and `ray.x.y` |
 | `ray_only/` | modules and names that exist only under the alias, laid out like Ray's package |
+| `substitutes/` | stand in for helper modules of Ray's where none is installed |
 | `patches` | attributes and values of ftray's own classes that differ under the alias |
 | `resources` | nodes and resources as Ray reports them |
 | `raylibs/` | loads Tune, Train, Data, Serve and RLlib from the installed Ray |

@@ -5,8 +5,9 @@
    attributes of that module.
 2. `ray_only/x/y.py`.
 3. What `raylibs.find_spec(name)` returns. It may raise ImportError to refuse a name.
+4. Its entry in `SUBSTITUTES`.
 
-`ftray.x.y` finds the last two as well, because `from ray import x` looks for a submodule of `ftray`. They are also
+`ftray.x.y` finds the last three as well, because `from ray import x` looks for a submodule of `ftray`. They are also
 attributes of their parents without an import, because a pickled function records only that it uses `ray`.
 
 Rule: a module keeps its own name and spec, so pickles name `ftray`, and load with or without the alias.
@@ -29,6 +30,11 @@ if TYPE_CHECKING:
     from typing import Any
 
 RAY_ONLY = "ftray.compat.ray_only"
+SUBSTITUTES = {
+    "ray._common.utils": "ftray.compat.substitutes.common_utils",
+    "ray._private.ray_constants": "ftray.compat.substitutes.ray_constants",
+    "ray.util.timer": "ftray.compat.substitutes.timer",
+}
 _FTRAY_FOLDER = os.path.dirname(os.path.abspath(ftray.__file__))
 _RAY_ONLY_FOLDER = os.path.join(_FTRAY_FOLDER, "compat", "ray_only")
 _RAY_ONLY_NAMES = {"ftray"}.union(
@@ -167,6 +173,8 @@ def _find(name: str) -> ModuleSpec | None:
             spec.submodule_search_locations = []
         return spec
     found: ModuleSpec | None = import_module("ftray.compat.raylibs").find_spec(name)
+    if found is None and name in SUBSTITUTES:
+        return _second_name(name, SUBSTITUTES[name], None)
     return found
 
 

@@ -14,9 +14,10 @@ from typing import Any
 
 from ftray import system
 from ftray.api import context
+from ftray.api.entry import running_core
 from ftray.exceptions import FtrayError
 from ftray.ids import HEAD_RESOURCE
-from ftray.wire.node_queries import GetStoreSizes
+from ftray.wire.node_queries import GetResources, GetStoreSizes
 from ftray.wire.placement import is_driver_node
 
 STORE = "object_store_memory"
@@ -63,6 +64,27 @@ def available_resources() -> dict[str, float]:
         nodes()
     free[STORE] = float(sum(free_bytes for x, (_, free_bytes) in stores.items() if not _is_private.get(x)))
     return {name: amount for name, amount in free.items() if amount}
+
+
+def available_resources_per_node() -> dict[str, dict[str, float]]:
+    """The parts of `available_resources` by the id of each live node. What a placement group reserves is not free."""
+    core = running_core()
+    context._flush_releases(core)
+    answer = context.ask_node(GetResources(asker=core.runtime.worker_id.hex(), per_node=True))
+    if "per_node" not in answer:  # local mode
+        return {core.runtime.node_id.hex(): available_resources()}
+    free = answer["per_node"]
+    for node_id, (_, free_bytes) in _stores(()).items():
+        free.setdefault(node_id, {})[STORE] = float(free_bytes)
+    return {
+        row["NodeID"]: {
+            name: amount
+            for name, amount in free.get(row["NodeID"], {}).items()
+            if amount > 0 and name in row["Resources"]
+        }
+        for row in nodes()
+        if row["Alive"]
+    }
 
 
 def _learn_capacities(node_ids: list[str]) -> None:

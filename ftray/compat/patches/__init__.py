@@ -14,6 +14,7 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.calls.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
     "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
     "ftray.worker.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
+    "ftray.api.remote_function": ("ftray.compat.patches.private_attributes:add_to_functions",),
     "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),
     "ftray.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
     "ftray.jobs.client": (

@@ -33,10 +33,16 @@ def _on_completed(ref: Any, callback: Callable[[Any], object]) -> Any:
 
 
 def add_to_actor_classes(module: Any) -> None:
+    module.ActorHandle._ray_actor_id = module.ActorHandle._actor_id
+    module.ActorClass._default_options = property(lambda remote: dict(remote._ftray_options))
     module.ActorClass.__ray_actor_class__ = property(lambda remote: remote.__wrapped__)
     module.ActorClass.__ray_metadata__ = property(
         lambda remote: SimpleNamespace(modified_class=remote.__wrapped__, class_name=remote.__wrapped__.__name__)
     )
+
+
+def add_to_functions(module: Any) -> None:
+    module.RemoteFunction._default_options = property(lambda remote: dict(remote._options))
 
 
 def add_to_context(module: Any) -> None:

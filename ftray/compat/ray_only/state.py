@@ -2,6 +2,4 @@
 
 from __future__ import annotations
 
-from ftray.compat.raylibs.cluster import actors, nodes, total_resources_per_node
-
-__all__ = ["actors", "nodes", "total_resources_per_node"]
+from ftray.compat.ray_only._private.state import *  # noqa: F403

@@ -18,11 +18,14 @@ from ftray.autoscaler.spec import ClusterSpec
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
+from ftray.ids import host_of
 from ftray.wire.node_queries import GetDrainDeadline
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.worker.runtime.waiting import Answer, block
 
 QUERY_TIMEOUT_S = 2.0
 NO_DEADLINE = 0
+ACTOR_STATES = ("DEPENDENCIES_UNREADY", "PENDING_CREATION", "ALIVE", "RESTARTING", "DEAD")
 
 
 def _read(what: str, *arguments: Any) -> Any:
@@ -132,25 +135,41 @@ def total_resources_per_node() -> dict[str, dict[str, float]]:
     return {node["NodeID"]: node["Resources"] for node in nodes() if node["Alive"]}
 
 
-def actors(actor_id: str | None = None) -> dict[str, Any]:
-    """All actors by id; or the actor with this hexadecimal id, which is empty if there is none."""
-    if actor_id is None:
-        return {record.actor_id.hex(): _actor_row(record) for record in _read("actors") or ()}
-    record = _read("actor", bytes.fromhex(actor_id))
-    return {} if record is None else _actor_row(record)
+def named_group_id(namespace: str, name: str) -> ftray.PlacementGroupID | None:
+    record = _read("named_group", namespace, name)
+    return None if record is None else ftray.PlacementGroupID(record.group_id)
+
+
+def actors(
+    actor_id: str | None = None, job_id: ftray.JobID | None = None, actor_state_name: str | None = None
+) -> dict[str, Any]:
+    """The actor with this hexadecimal id, which is empty if there is none. Without an id, all actors by id, or those
+    of one job or state. Raises ValueError for an unknown state."""
+    if actor_id is not None:
+        record = _read("actor", bytes.fromhex(actor_id))
+        return {} if record is None else _actor_row(record)
+    if actor_state_name not in (None, *ACTOR_STATES):
+        raise ValueError(f"actor_state_name must be one of {', '.join(ACTOR_STATES)}, not {actor_state_name!r}")
+    return {
+        row["ActorID"]: row
+        for row in map(_actor_row, _read("actors") or ())
+        if job_id in (None, row["JobID"]) and actor_state_name in (None, row["State"])
+    }
 
 
 def _actor_row(record: ActorRecord) -> dict[str, Any]:
     state = record.state.name
     if record.state in (ActorState.PENDING, ActorState.PLACING):
         state = "RESTARTING" if record.restarts else "PENDING_CREATION"
+    host = host_of(parse_process_endpoint(record.endpoint).address) if record.endpoint else ""
     return {
         "ActorID": record.actor_id.hex(),
         "ActorClassName": record.class_name,
         "Name": record.name,
         "JobID": record.job_id.hex(),
         "IsDetached": record.detached,
-        "Address": {"NodeID": record.node_id.hex()},
+        "Address": {"NodeID": record.node_id.hex(), "IPAddress": host},
+        "OwnerAddress": {"NodeID": record.owner_node_id.hex()},
         "State": state,
         "NumRestarts": record.restarts,
         "Pid": record.pid,

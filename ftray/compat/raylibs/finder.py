@@ -26,13 +26,13 @@ from ftray.compat.raylibs.installed import InstalledRay, in_use, installed_ray, 
 from ftray.compat.raylibs.versions import LIBRARIES, SUPPORTED, TESTED_VERSIONS, refusal, warning
 
 HELPERS = (
-    "ray._common", "ray._common.constants", "ray._common.deprecation", "ray._common.filters", "ray._common.formatters",
+    "ray._common.constants", "ray._common.deprecation", "ray._common.filters", "ray._common.formatters",
     "ray._common.logging_constants", "ray._common.pydantic_compat", "ray._common.ray_constants",
     "ray._common.ray_option_utils", "ray._common.retry", "ray._common.runtime_env_uri", "ray._common.serialization",
     "ray._common.signature", "ray._common.utils", "ray._private.auto_init_hook", "ray._private.dict",
     "ray._private.inspect_util", "ray._private.label_utils", "ray._private.log", "ray._private.protobuf_compat",
     "ray._private.ray_constants", "ray.dag.base", "ray.dag.format_utils", "ray.dag.py_obj_scanner",
-    "ray.dashboard.modules", "ray.dashboard.modules.job", "ray.dashboard.modules.job.pydantic_models",
+    "ray.dashboard.modules.job.pydantic_models",
     "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.iter", "ray.util.iter_metrics", "ray.util.timer",
 )  # fmt: skip
 NEWER_HELPERS = ("ray._common.observability.annotation", "ray._common.runtime_env_package")
@@ -42,7 +42,7 @@ HELPER_PACKAGES = (
     "ray.dashboard.modules.metrics.dashboards.",
 )  # fmt: skip
 """Helper packages, which are loaded with all their modules."""
-SELF_CONTAINED = ("ray._common", "ray._private.log")
+SELF_CONTAINED = ("ray._private.log",)
 """Helpers that use no private name, and that `private_names` itself imports."""
 ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_all"}
 """Library -> the function of this package that adds the private names which only it uses."""
@@ -69,7 +69,7 @@ def find_spec(name: str) -> ModuleSpec | None:
     ray = installed_ray()
     if library in LIBRARIES and (reason := refusal(library, ray and ray.version, _refused.get(library, ()))):
         return placeholders.spec_or_refuse(name, reason)
-    if ray is None or (is_helper and not in_use and ray.version not in TESTED_VERSIONS):
+    if ray is None:
         return None
     spec = PathFinder.find_spec(name, [os.path.join(ray.folder, *name.split(".")[1:-1])])
     is_library = name == f"ray.{library}" and library in SUPPORTED

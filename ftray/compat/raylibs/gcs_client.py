@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import ftray
 from ftray import system
 from ftray.api.context import ask_node
-from ftray.compat.raylibs import cluster, large_values
+from ftray.compat.raylibs import cluster, large_values, process
 from ftray.exceptions import FtrayError
 from ftray.experimental import internal_kv
 from ftray.gcs.state.tables import NodeState
@@ -65,6 +65,18 @@ class _FreeResources:
 class GcsClient:
     def __init__(self, address: str | None = None, **options: Any) -> None:
         self._free = _FreeResources()
+
+    @property
+    def address(self) -> str:
+        return process.cluster_address()
+
+    def internal_kv_exists(self, key: bytes, namespace: bytes | None = None, timeout: float | None = None) -> bool:
+        return internal_kv._internal_kv_exists(key, namespace=namespace)
+
+    def internal_kv_keys(
+        self, prefix: bytes, namespace: bytes | None = None, timeout: float | None = None
+    ) -> list[bytes]:
+        return internal_kv._internal_kv_list(prefix, namespace=namespace)
 
     def internal_kv_get(self, key: bytes, namespace: bytes | None = None, timeout: float | None = None) -> Any:
         return large_values.get(namespace, key)

@@ -7,13 +7,28 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from ftray.api.context import get_node_ip_address, get_runtime_context
 from ftray.api.entry import running_core
 from ftray.api.lifecycle import current_session
 from ftray.api.remote_function import RemoteFunction
+from ftray.ids import ActorID, JobID, NodeID, WorkerID
 from ftray.ownership.objects import INLINE
 from ftray.serialization.codec import serialize
 from ftray.serialization.pickler import registered
+from ftray.worker.core import core_or_none
 from ftray.worker.objects.refs import ObjectRef
+
+
+def node_ip_address() -> str:
+    """Raises NotInitializedError without a session."""
+    running_core()
+    return get_node_ip_address()
+
+
+def cluster_address() -> str:
+    """What another driver passes to `init` to join this cluster. Raises NotInitializedError without a session."""
+    session = current_session()
+    return str(session["gcs_address"]) if session is not None else get_runtime_context().gcs_address
 
 
 class Node(NamedTuple):
@@ -36,6 +51,25 @@ class Node(NamedTuple):
     def backup_count(self) -> int:
         return max(1, running_core().runtime.config.log_files_max - 1)
 
+    @property
+    def address(self) -> str:
+        return cluster_address()
+
+    @property
+    def gcs_address(self) -> str:
+        return cluster_address()
+
+    @property
+    def node_ip_address(self) -> str:
+        return node_ip_address()
+
+    @property
+    def node_id(self) -> str:
+        return get_runtime_context().get_node_id()
+
+    def get_temp_dir_path(self) -> str:
+        return os.path.dirname(self.session_dir)
+
     def get_session_dir_path(self) -> str:
         return self.session_dir
 
@@ -54,7 +88,24 @@ def current_node() -> Node | None:
 
 
 class CoreWorker:
-    """The objects that this process owns."""
+    """The identity of this process, and the objects that it owns."""
+
+    def get_worker_id(self) -> WorkerID:
+        return get_runtime_context().worker_id
+
+    def get_current_job_id(self) -> JobID:
+        return get_runtime_context().job_id
+
+    def get_current_node_id(self) -> NodeID:
+        return get_runtime_context().node_id
+
+    def get_actor_id(self) -> ActorID:
+        return get_runtime_context().actor_id or ActorID.nil()
+
+    def current_actor_is_asyncio(self) -> bool:
+        core = core_or_none()
+        worker = None if core is None else core.worker_state
+        return worker is not None and worker.creation is not None and worker.creation.asynchronous == "asyncio"
 
     def add_object_out_of_scope_callback(self, ref: ObjectRef[Any], callback: Callable[[bytes], object]) -> bool:
         return running_core().when_freed(ref.binary(), callback)

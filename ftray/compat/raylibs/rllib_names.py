@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any, NoReturn
 
 from ftray.compat.raylibs.private_names import add
-
-
-def _mode() -> Any:
-    return import_module("ray._private.worker").global_worker.mode
 
 
 def _refuse_leak_search(*args: Any, **kwargs: Any) -> NoReturn:
@@ -21,10 +16,4 @@ class Suspect:
 
 
 def add_all() -> None:
-    add(
-        {},
-        {
-            "ray._private.worker": {"_mode": _mode},
-            "ray.util.debug": {"Suspect": Suspect, "_test_some_code_for_memory_leaks": _refuse_leak_search},
-        },
-    )
+    add({}, {"ray.util.debug": {"Suspect": Suspect, "_test_some_code_for_memory_leaks": _refuse_leak_search}})

@@ -251,7 +251,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.jobs": ("ftray.api", *BELOW_API),
     "ftray.job_submission": ("ftray.jobs",),
     "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", "ftray.job_submission", *BELOW_API),
-    "ftray.compat.ray_only.scripts": ("ftray.cli",),
+    "ftray.compat.ray_only.scripts": ("ftray.cli", "ftray.compat"),
     "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin", "ftray.jobs", CLIENT_TRANSPORT),
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,

@@ -65,9 +65,7 @@ ADDED_NAMES: dict[str, dict[str, Any]] = {
     },
     "ray.util": {"get_node_instance_id": no_instance},
     "ray.util.placement_group": {"validate_placement_group": placement.validate_group},
-    "ray.util.scheduling_strategies": {"LabelMatchExpressionsT": Any},
     "ray.util.serialization": {"StandaloneSerializationContext": PlainPickling},
-    "ray.util.state.common": {"RAY_MAX_LIMIT_FROM_API_SERVER": 10_000},
 }
 METHODS: dict[type, dict[str, Any]] = {
     ObjectRef: {"_on_ready": streams.on_ready, "_ready": streams.ready},

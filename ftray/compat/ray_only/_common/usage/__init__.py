@@ -1,0 +1,1 @@
+"""Ray's usage statistics, of which ftray collects none."""

@@ -1,0 +1,1 @@
+"""The former name of `ray._common.usage`."""

@@ -1,0 +1,1 @@
+"""The parts of Ray's dashboard that its clients import."""

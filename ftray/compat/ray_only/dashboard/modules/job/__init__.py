@@ -1,0 +1,1 @@
+"""Where Ray defines the classes of `ray.job_submission`."""
