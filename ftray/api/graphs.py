@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from ftray.api.calls.actor_facts import ClassFacts
 from ftray.api.calls.options import METHOD_OPTIONS, check_options
 from ftray.api.calls.typed import Of, Runs
+from ftray.api.objects import get
 from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.pickler import Pickler
 from ftray.worker.objects.refs import ObjectRef
@@ -343,6 +344,25 @@ class InputAttributeNode(_Input):
         return f"{self._args[0]!r}" + (f".{self._key}" if self._attribute else f"[{self._key!r}]")
 
 
+class CompiledDAGRef(ObjectRef[Any]):
+    """The reference to a result of a compiled graph."""
+
+    __slots__ = ()
+
+    def get(self, timeout: float | None = None) -> Any:
+        """Returns the value, as `ftray.get` does. A `timeout` of None or -1 sets no limit."""
+        return get(self, timeout=None if timeout == -1 else timeout)
+
+
+def _give_get_method(result: Any) -> None:
+    """Changes the class of references in place, because a second instance would have to be counted."""
+    if type(result) is ObjectRef:
+        result.__class__ = CompiledDAGRef
+    elif type(result) is list:
+        for each in result:
+            _give_get_method(each)
+
+
 class CompiledDAG:
     """A graph with the methods of Ray's compiled graphs."""
 
@@ -353,7 +373,11 @@ class CompiledDAG:
         """Executes the graph, as `DAGNode.execute` does. Raises ValueError after `teardown`."""
         if not self._nodes:
             raise UsageValueError("this graph has been torn down: call experimental_compile() again")
-        return _run(self._nodes, DAGInputData(*args, **kwargs))[self._nodes[-1]]
+        results = _run(self._nodes, DAGInputData(*args, **kwargs))
+        for node, result in results.items():
+            if isinstance(node, FunctionNode | ClassMethodNode):
+                _give_get_method(result)
+        return results[self._nodes[-1]]
 
     async def execute_async(self, /, *args: Any, **kwargs: Any) -> Any:
         """Executes the graph, as `execute` does. Await the returned references for their values."""

@@ -83,7 +83,7 @@ class _Reader:
             return b"".join(sorted(self._items(value)))
         if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
             return value.__name__.encode()
-        if kind is ObjectRef:  # Each attempt makes new ids, and reducing a reference would pin its object.
+        if issubclass(kind, ObjectRef):  # Each attempt makes new ids, and reducing a reference would pin its object.
             return b""
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
             return self.digest((value.shape, str(value.dtype), self._elements(value)))

@@ -56,7 +56,7 @@ def substitute(inputs: list[bytes] | None, value: Any, first_release: bool = Fal
     kind = type(value)
     if not kind.__module__.startswith("ftray.") and not issubclass(kind, ActorHandle | Runs):
         return NotImplemented
-    if kind is ObjectRef:
+    if issubclass(kind, ObjectRef):
         if inputs is None:
             raise SessionBoundError("an object reference")
         inputs.append(value.binary())

@@ -70,7 +70,7 @@ def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]], with_clos
         return [_digest(_traits_of(value), seen, with_closures)]
     if isinstance(value, type | FunctionType | BuiltinFunctionType):
         return [value.__name__.encode()]
-    if kind is ObjectRef:  # reducing it would pin its object
+    if issubclass(kind, ObjectRef):  # reducing it would pin its object
         return [value.binary()]
     try:
         reduced = _reduce(value)

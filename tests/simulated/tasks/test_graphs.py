@@ -105,6 +105,9 @@ def test_compiled_graphs_give_the_same_results(local: None) -> None:
     first, last = log.ends.bind()
     compiled = MultiOutputNode([last, first]).with_tensor_transport().experimental_compile(enable_asyncio=True)
     assert ftray.get(compiled.execute()) == ftray.get(asyncio.run(compiled.execute_async())) == ["z", "a"]
+    results = compiled.execute()
+    assert [result.get(timeout=30) for result in results] == ["z", "a"]
+    assert ftray.get(ftray.remote(lambda first, rest: first + ftray.get(rest[1])).remote(results[0], results)) == "za"
     compiled.teardown(kill_actors=True)
     with pytest.raises(ValueError, match="torn down"):
         compiled.execute()
