@@ -12,9 +12,9 @@ def raise_interruptions_as_task_errors(task_manager: Any) -> None:
     """The error of a task that was cancelled while it ran is a `TaskError` too."""
     own = task_manager.TaskManager.cancellation_error
 
-    def cancellation_error(self: Any, task: Any, has_replied: bool) -> Any:
-        error = own(self, task, has_replied)
-        if not (has_replied and task.last_run and task.last_run[1]):  # One that had not started reports no run time.
+    def cancellation_error(self: Any, task: Any, has_run: bool) -> Any:
+        error = own(self, task, has_run)
+        if not has_run:
             return error
         return TaskError(task.function.name, f"{type(error).__name__}: {error}\n", error).as_instance_of_cause()
 

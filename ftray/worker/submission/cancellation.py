@@ -165,7 +165,7 @@ class TaskCanceller:
         else:
             self._cancel_unsent(task, task.actor)
         if (escapes := self._runtime.escapes) is not None and escapes.recorded:
-            escapes.on_cancelled(task.task_id, self._tasks.cancellation_error(task, has_replied=False))
+            escapes.on_cancelled(task.task_id, self._tasks.cancellation_error(task, has_run=False))
 
     def _cancel_unsent(self, task: TaskRecord, calls: ActorCalls | None) -> None:
         if calls is not None:

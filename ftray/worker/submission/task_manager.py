@@ -257,7 +257,7 @@ class TaskManager:
         """Fails a cancelled task that returned anyway."""
         if message is not None:
             self.discard(task, message, worker_id, endpoint)
-        self.fail(task, None)
+        self.fail(task, RETURNED)
 
     def on_attempt_ended(
         self, lease: Lease, attempt: TaskRecord, final: bool = False, work_us: int | None = None
@@ -412,7 +412,8 @@ class TaskManager:
     def fail(self, task: TaskRecord, error: object, argument: Entry | None = None) -> None:
         """Fails all returns of a task with `error` (packed bytes or an exception), and releases its arguments.
 
-        A cancelled task always gets the cancellation error. A PAUSED one may have ended while its error was worded.
+        A cancelled task always gets the cancellation error; `error` is RETURNED if it returned anyway.
+        A PAUSED task may have ended while its error was worded.
         `argument` is the failed object that has caused the error, if any.
         """
         if task.state is ENDED:
@@ -422,7 +423,9 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         if task.cancelled:
-            error = self.cancellation_error(task, has_replied=isinstance(error, bytes))
+            # The reply for a task that had not started reports no run time.
+            was_interrupted = isinstance(error, bytes) and bool(task.last_run and task.last_run[1])
+            error = self.cancellation_error(task, has_run=was_interrupted or error is RETURNED)
         if self.checkpoints is not None:
             self.checkpoints.on_failed(task)
         if self._runtime.observer is not None:
@@ -467,8 +470,8 @@ class TaskManager:
         results = [entries[x] for x in object_ids if self._runtime.states.is_pending(x)]
         self._objects.error_reports.add(failure, results)
 
-    def cancellation_error(self, task: TaskRecord, has_replied: bool) -> Exception:
-        """The alias replaces this. `has_replied`: the worker has answered with a failure, which set `last_run`."""
+    def cancellation_error(self, task: TaskRecord, has_run: bool) -> Exception:
+        """The alias replaces this. `has_run` says that the worker has reported the end of the task's code."""
         return TaskCancelledError(task.task_id.hex(), task.function.name)
 
     def _after_end(self, task: TaskRecord, yielded: Yielded, error: object, digests: Digests | None = None) -> None:

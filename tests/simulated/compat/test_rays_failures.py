@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 
 import pytest
@@ -50,6 +51,23 @@ def test_only_a_task_that_was_running_is_cancelled_with_a_task_error(cluster, tm
             get(ref)
         assert isinstance(caught.value, TaskError) is expected is get(kinds_of.remote([ref]))
         assert state.get_task(ref).error_type == "TASK_CANCELLED"
+
+
+@simulated()
+def test_a_task_that_handles_its_cancellation_ends_with_a_task_error(cluster, tmp_path):
+    failures.raise_interruptions_as_task_errors(task_manager)
+
+    @ftray.remote
+    def tidy():
+        with contextlib.suppress(BaseException):
+            (tmp_path / "started").touch()
+            for _ in range(600):
+                time.sleep(0.1)
+
+    ref = tidy.remote()
+    wait_for_file(tmp_path / "started", LIMIT_S)
+    ftray.cancel(ref)
+    assert get(kinds_of.remote([ref]))
 
 
 @ftray.remote(resources={"scanner": 1}, lifetime="detached")
