@@ -16,7 +16,7 @@ _LIBRARY = "it is a library on top of Ray Core, and ftray replaces only Ray Core
 _UNDER_ALIAS = "a program that imports it from an installed Ray runs on ftray with `ftray run`"
 
 ABSENT = {
-    "ftray.util.collective": "use torch.distributed or MPI between your actors",
+    "ftray.util.collective": f"use torch.distributed or MPI between your actors; {_UNDER_ALIAS}",
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
     "ftray.util.rpdb": _DEBUGGER,
     "ftray.util.iter": "use a generator task, which yields its references one by one",

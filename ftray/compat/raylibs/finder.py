@@ -22,7 +22,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
 from ftray.compat.raylibs import placeholders
-from ftray.compat.raylibs.installed import InstalledRay, in_use, installed_ray, untested_libraries
+from ftray.compat.raylibs.installed import InstalledRay, in_use, installed_ray
 from ftray.compat.raylibs.versions import LIBRARIES, SUPPORTED, TESTED_VERSIONS, refusal, warning
 
 HELPERS = (
@@ -34,12 +34,13 @@ HELPERS = (
     "ray._private.ray_constants", "ray.dag.base", "ray.dag.format_utils", "ray.dag.py_obj_scanner",
     "ray.dashboard.modules.job.pydantic_models",
     "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.iter", "ray.util.iter_metrics", "ray.util.timer",
+    "ray.experimental.channel.accelerator_context", "ray.experimental.channel.communicator",
 )  # fmt: skip
 NEWER_HELPERS = ("ray._common.observability.annotation", "ray._common.runtime_env_package")
 """Helper modules that not every tested version of Ray has."""
 HELPER_PACKAGES = (
     "ray._private.accelerators.", "ray._private.event.", "ray._private.thirdparty.", "ray.core.", "ray.widgets.",
-    "ray.dashboard.modules.metrics.dashboards.",
+    "ray.dashboard.modules.metrics.dashboards.", "ray.experimental.util.", "ray.util.collective.",
 )  # fmt: skip
 """Helper packages, which are loaded with all their modules."""
 SELF_CONTAINED = ("ray._private.log",)
@@ -153,7 +154,6 @@ class _Loader(SourceFileLoader):
             except BaseException:
                 if self._library is not None:
                     # A library imports itself as an attribute of `ray`, which would leave it there half initialised.
-                    untested_libraries.discard(self._library)
                     sys.modules.pop(f"ftray.{self._library}", None)
                     vars(sys.modules["ftray"]).pop(self._library, None)
                 raise
@@ -169,11 +169,9 @@ class _Loader(SourceFileLoader):
             if self._is_refused(module, library):
                 return
             warnings.warn(warning(library, self._ray.version), stacklevel=1)
-        untested_libraries.add(library)
         try:
             self._exec(module)
         except (ImportError, AttributeError):
-            untested_libraries.discard(library)
             if not self._is_refused(module, library):
                 raise
 

@@ -8,7 +8,6 @@ from importlib.machinery import PathFinder
 from typing import NamedTuple
 
 from ftray.compat.api_version import RAY_VERSION
-from ftray.compat.raylibs.versions import TESTED_VERSIONS
 
 
 class InstalledRay(NamedTuple):
@@ -20,8 +19,6 @@ class InstalledRay(NamedTuple):
 in_use: list[InstalledRay] = []
 """The installed Ray that is in use, if any. Once a module is loaded, all others come from the same Ray, even if
 `sys.path` changes."""
-untested_libraries: set[str] = set()
-"""The libraries that were loaded although the installed version of Ray is not tested."""
 
 
 def installed_ray() -> InstalledRay | None:
@@ -44,9 +41,5 @@ def installed_ray() -> InstalledRay | None:
 
 
 def reported_ray() -> InstalledRay:
-    """What `ray.__version__` describes: the installed Ray if it is tested or has given a library. Otherwise the release
-    whose API ftray has, since libraries choose their calls by it."""
-    ray = installed_ray()
-    if ray is not None and (untested_libraries or ray.version in TESTED_VERSIONS):
-        return ray
-    return InstalledRay("", RAY_VERSION, "")
+    """What `ray.__version__` describes: the installed Ray, or without one the release whose API ftray has."""
+    return installed_ray() or InstalledRay("", RAY_VERSION, "")

@@ -26,7 +26,7 @@ def with_ray(version: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("faults", [False, True], ids=["undisturbed", "faults"])
-@pytest.mark.parametrize("library", ["tune", "train", "data", "serve", "rllib"])
+@pytest.mark.parametrize("library", ["tune", "train", "data", "serve", "rllib", "collective"])
 @pytest.mark.parametrize("version", TESTED_VERSIONS)
 def test_cases(version: str, library: str, faults: bool, tmp_path: Path) -> None:
     program = PROGRAMS / f"{library}_cases.py"

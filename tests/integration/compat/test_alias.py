@@ -65,7 +65,7 @@ def test_ray_is_ftray_and_wins_over_the_installed_one() -> None:
 
         assert ray is ftray and sys.modules["ray.util.queue"] is ftray.util.queue
         assert ftray.util.queue.__spec__.name == "ftray.util.queue"
-        assert ray.__version__ == importlib.metadata.version("ray") == "2.60.0" != ftray.VERSION
+        assert ray.__version__ == importlib.metadata.version("ray") == "1.2.3" != ftray.VERSION
         assert not [each for each in importlib.metadata.distributions() if each.name == "ray" and not each.files]
         assert _raylet.ObjectRef is ray.ObjectRef and ray._private.worker.global_worker.mode is None
         assert sitecustomize.MINE and not any(path.endswith("startup") for path in sys.path)

@@ -65,7 +65,7 @@ def test_a_ray_that_lacks_helpers_is_refused_by_every_kind_of_import_but_lets_xg
         for statement in ("import ray.tune", "from ray import tune", "from ray.train.torch import x", "ray.data.range"):
             assert "Ray 2.55.0 is not supported" in message_of(statement), statement
         assert "does not run on ftray" in message_of("from ray import llm")
-        assert ray.__version__ == "2.60.0"
+        assert ray.__version__ == "2.55.0"
         assert importlib.util.find_spec("ray.tune") is None and not hasattr(ray, "tune")
 
         import xgboost_ray.tune
@@ -132,7 +132,6 @@ def test_an_untested_ray_loads_with_a_warning_unless_it_uses_a_missing_name(tmp_
             "lacks: gcs_client.new_call, ray.ObjectRef._new, ray._private.new_module, ray._raylet.NewClass, "
             "ray.util.new_function. On each node"
         ) in str(refused.value), refused.value
-        assert ray.__version__ == "2.60.0"
         with pytest.warns(UserWarning, match="Ray 2.99.0 is not tested"):
             import ray.tune
         assert (ray.__version__, importlib.metadata.version("ray"), ray.__commit__) == ("2.99.0", "2.99.0", "abc")
