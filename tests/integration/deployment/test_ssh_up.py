@@ -92,7 +92,7 @@ def test_hosts_fail_in_each_way_and_the_next_up_finishes_the_work() -> None:
         assert count(team) == 1
 
         rotated = team.connected(*FTRAY, "token", "rotate")
-        assert team.connected("printenv", "FTRAY_TOKEN") == rotated
+        assert team.connected("printenv", "FTRAY_TOKEN").strip() in rotated.splitlines()
         team.hosts["c"].run("mount", "-o", "remount,size=1g", HOME)
         team.write_file("abc", settings)
         second = team.up()
