@@ -57,6 +57,7 @@ def test_an_actor_that_forgets_its_state_is_found(tmp_path: Path) -> None:
     assert "durable=True" in (tmp_path / "run.html").read_text().partition("<h2>")[0]
 
 
+@pytest.mark.long
 def test_its_correction_holds_as_a_module_with_arguments(tmp_path: Path) -> None:
     run, printed = chaos(tmp_path, TOTAL, "-m", "job", "--duration", "1", "--", "--durable")
     assert {check.verdict for check in run.checks} == {"held"}, printed
@@ -105,6 +106,7 @@ ftray.get(work.remote(Lock.remote()))
     assert "job.py:12 work" in printed or "job.py:13 work" in printed
 
 
+@pytest.mark.long
 def test_an_actor_that_cannot_restart_is_killed_and_the_kernel_is_not_blamed(tmp_path: Path) -> None:
     program = """
 @ftray.remote
@@ -120,6 +122,7 @@ ftray.get(model.predict.remote())
     assert "out-of-memory" not in printed
 
 
+@pytest.mark.long
 def test_a_task_without_retries_is_spared_and_silence_is_not_checked(tmp_path: Path) -> None:
     program = """
 @ftray.remote(max_retries=0)
@@ -139,6 +142,7 @@ assert [ftray.get(ref) for ref in rows.remote()] == [0, 1, 2]
     assert "not checked: the program prints nothing" in last_line(printed)
 
 
+@pytest.mark.long
 def test_the_checkpoints_of_one_run_do_not_hide_a_bug_from_the_next(tmp_path: Path) -> None:
     program = """
 import logging

@@ -171,8 +171,14 @@ def reboot(machines: Machines, name: str) -> None:
     start(machines, name)
 
 
-@pytest.mark.parametrize("how", OUTAGES)
-@pytest.mark.parametrize("victim", ["a", "driver", "head", "all"])
+@pytest.mark.parametrize(
+    ("victim", "how"),
+    [
+        pytest.param(victim, how, marks=pytest.mark.long if (row + column) % 2 else ())
+        for row, victim in enumerate(["a", "driver", "head", "all"])
+        for column, how in enumerate(OUTAGES)
+    ],
+)
 def test_a_short_outage_costs_nothing(machines: Machines, victim: str, how: str) -> None:
     program = running(machines, FRAGILE)
     with outage(victims(machines, victim), how):
