@@ -28,7 +28,7 @@ from ftray.compat.raylibs.versions import LIBRARIES, SUPPORTED, TESTED_VERSIONS,
 HELPERS = (
     "ray._common.constants", "ray._common.deprecation", "ray._common.filters", "ray._common.formatters",
     "ray._common.logging_constants", "ray._common.pydantic_compat", "ray._common.ray_constants",
-    "ray._common.ray_option_utils", "ray._common.retry", "ray._common.runtime_env_uri", "ray._common.serialization",
+    "ray._common.ray_option_utils", "ray._common.retry", "ray._common.serialization",
     "ray._common.signature", "ray._common.utils", "ray._private.auto_init_hook", "ray._private.dict",
     "ray._private.inspect_util", "ray._private.label_utils", "ray._private.log", "ray._private.protobuf_compat",
     "ray._private.ray_constants", "ray.dag.base", "ray.dag.format_utils", "ray.dag.py_obj_scanner",
@@ -36,7 +36,9 @@ HELPERS = (
     "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.iter", "ray.util.iter_metrics", "ray.util.timer",
     "ray.experimental.channel.accelerator_context", "ray.experimental.channel.communicator",
 )  # fmt: skip
-NEWER_HELPERS = ("ray._common.observability.annotation", "ray._common.runtime_env_package")
+NEWER_HELPERS = (
+    "ray._common.observability.annotation", "ray._common.runtime_env_package", "ray._common.runtime_env_uri",
+)  # fmt: skip
 """Helper modules that not every tested version of Ray has."""
 HELPER_PACKAGES = (
     "ray._private.accelerators.", "ray._private.event.", "ray._private.thirdparty.", "ray.core.", "ray.widgets.",

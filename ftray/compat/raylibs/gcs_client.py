@@ -98,9 +98,11 @@ class GcsClient:
         keys = internal_kv._internal_kv_list(key, namespace=namespace) if del_by_prefix else [key]
         return sum(large_values.delete(namespace, each) for each in keys)
 
-    def get_all_node_info(self, timeout: float | None = None) -> dict[ftray.NodeID, NodeInfo]:
+    def get_all_node_info(
+        self, timeout: float | None = None, state_filter: int | None = None
+    ) -> dict[ftray.NodeID, NodeInfo]:
         states = import_module("ray.core.generated.gcs_pb2").GcsNodeInfo
-        return {
+        nodes = {
             ftray.NodeID(node.node_id): NodeInfo(
                 states.ALIVE if node.state is NodeState.ALIVE else states.DEAD,
                 host_of(node.endpoint),
@@ -111,6 +113,7 @@ class GcsClient:
             for node in cluster.node_records(timeout)
             if not is_driver_node(node.labels)
         }
+        return {node_id: node for node_id, node in nodes.items() if state_filter in (None, node.state)}
 
     def get_all_resource_usage(self, timeout: float | None = None) -> Any:
         return SimpleNamespace(resource_usage_data=SimpleNamespace(batch=self._free.get()))

@@ -14,6 +14,7 @@ from importlib.util import module_from_spec
 from typing import Any
 
 from ftray.compat.raylibs import handles, helpers
+from ftray.compat.substitutes.common_utils import env_integer
 
 TPU_FUNCTIONS = (
     "SlicePlacementGroup", "get_current_pod_name", "get_num_tpu_slices", "get_tpu_coordinator_env_vars",
@@ -23,6 +24,8 @@ TPU_FUNCTIONS = (
 
 NEW_MODULES: dict[str, dict[str, Any]] = {
     "ray._common.observability": {"__path__": []},
+    "ray.autoscaler._private": {"__path__": []},
+    "ray.autoscaler._private.constants": {"env_integer": env_integer},
     "ray.util.rpdb": {"_is_ray_debugger_post_mortem_enabled": helpers.never},
     "ray.util.tpu": {
         **dict.fromkeys(TPU_FUNCTIONS, helpers.refuse_tpus),

@@ -45,7 +45,6 @@ NEW_MODULES: dict[str, dict[str, Any]] = {
     "ray._private.authentication": PACKAGE,
     "ray._private.authentication.authentication_utils": {"is_token_auth_enabled": helpers.never},
     "ray._private.authentication.http_token_authentication": {"start_metrics_wsgi_server": helpers.refuse_haproxy},
-    "ray.autoscaler._private": PACKAGE,
     "ray.autoscaler._private.cli_logger": {"cli_logger": commands.Printer()},
     "ray.dashboard.modules.dashboard_sdk": {"parse_runtime_env_args": commands.parse_runtime_env},
     "ray.dashboard.modules.serve": PACKAGE,
