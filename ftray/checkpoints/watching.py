@@ -205,7 +205,7 @@ class Watcher:
 
     def add_unseen(self) -> None:
         """Adds the modules that were loaded before the hooks, or without them."""
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             if name not in self.loaded and name not in self.unseen and name not in ("__main__", "__mp_main__"):
                 self.unseen.add(name)
                 path = file_of(module)

@@ -237,7 +237,7 @@ def install() -> None:
     """Installs the hook, and adapts the modules that are already imported."""
     sys.meta_path.insert(0, FINDER)
     vars(ftray).pop("__version__", None)  # `ray_only` has Ray's
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         ours = name in PATCHES or name.partition(".")[0] == "ftray"
         if ours and getattr(module, "__name__", None) == name and _is_adapted(name):
             _adapt(module)

@@ -190,7 +190,7 @@ def _program(target: Any, arguments: tuple[Any, ...], **fields: Any) -> Program:
     plain = inspect.unwrap(getattr(target, "func", target))
     sources = {
         name: (module.__file__, "@pytest_ar" in vars(module))
-        for name, module in list(sys.modules.items())
+        for name, module in sys.modules.copy().items()
         if name != "__main__" and is_users_module(module) and (module.__file__ or "").endswith(".py")
     }
     return describe(

@@ -66,7 +66,7 @@ def install() -> None:
                 _all[f"{module}.{name}"] = StandIn(module, name, function)
     vars(queue)["SimpleQueue"] = vars(queue)["_PySimpleQueue"]  # It waits on locks that are made with it.
     by_id = {id(each.real): each for each in _all.values()}
-    for module, loaded in list(sys.modules.items()):
+    for module, loaded in sys.modules.copy().items():
         if module not in _KEPT and not module.startswith("ftray.sim."):
             values = getattr(loaded, "__dict__", {})
             for name in [name for name, value in values.items() if id(value) in by_id]:
