@@ -21,10 +21,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from ftray.api.calls.actor_facts import ClassFacts
 from ftray.api.calls.options import METHOD_OPTIONS, check_options
 from ftray.api.calls.typed import Of, Runs
-from ftray.api.objects import get
 from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.pickler import Pickler
-from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef, check_current
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass, ActorMethod
@@ -351,7 +350,9 @@ class CompiledDAGRef(ObjectRef[Any]):
 
     def get(self, timeout: float | None = None) -> Any:
         """Returns the value, as `ftray.get` does. A `timeout` of None or -1 sets no limit."""
-        return get(self, timeout=None if timeout == -1 else timeout)
+        check_current(self)
+        self._objects.runtime.check_entry()
+        return self._objects.get((self,), None if timeout == -1 else timeout)[0]
 
 
 def _give_get_method(result: Any) -> None:

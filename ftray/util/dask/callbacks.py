@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from importlib import import_module
 from typing import Any, ClassVar, Self
 
 from dask.callbacks import Callback
@@ -117,10 +116,3 @@ def run_around(around: list[Any], key: Key, refs: list[Any], run: Callable[[], A
         if after is not None:
             after(key, result, state)
     return result
-
-
-def __getattr__(name: str) -> Any:
-    """Ray defines the progress bar in this module. ftray's imports this module, so it is looked up late."""
-    if name != "ProgressBarCallback":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("ftray.util.dask.progress").ProgressBarCallback
