@@ -2,6 +2,9 @@
 
 Role: shell. A worker compares the versions in a function's pickle with its own when it loads the function, so calls
 pay nothing. The driver leaves out what other workers have already reported.
+
+Rule: the worker waits for the driver's reply before it runs the function. Otherwise the report would be lost if the
+worker or the program ends right after the call.
 """
 
 from __future__ import annotations
@@ -14,8 +17,12 @@ from ftray.wire.text import visible
 from ftray.worker.rpc.import_paths import known_driver
 from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray")
+
+REPLY_S = 1.0
+"""The longest delay of a call by a driver that does not reply. The report stays queued after that."""
 
 Difference = tuple[str, str, str]
 """A package, its version where the function was defined, and its version in the worker."""
@@ -45,10 +52,13 @@ class VersionWarnings:
             return
         if differences := self._new(other_versions(pickled)):
             name = visible(str(getattr(function, "__name__", "a function")))
+            answer = Answer()
             with runtime.lock:
-                if (link := self._peers.link_to(driver.driver_id, driver.endpoint)) is not None:
-                    self._peers.ask(link, VersionsDiffer(name, runtime.node_id.hex(), differences), lambda reply: None)
-                    runtime.flush()
+                if (link := self._peers.link_to(driver.driver_id, driver.endpoint)) is None:
+                    return
+                self._peers.ask(link, VersionsDiffer(name, runtime.node_id.hex(), differences), answer.give)
+                runtime.flush()
+            block(runtime.reactor, answer.waiter, REPLY_S)
 
     def _on_query(self, worker: PeerHello, query: VersionsDiffer, reply: Reply) -> None:
         if differences := self._new(query.differences):
