@@ -185,9 +185,11 @@ def test_an_interrupt_at_any_call_of_a_submission_leaks_no_reference(session):
 
     assert ftray.get(list(items.remote()), timeout=30) == [1, 2]
     before = signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+    gc.disable()  # Python ignores an exception in a callback of the collector, such as that of hypothesis.
     try:
         assert len(list(itertools.takewhile(interrupted_at, itertools.count()))) > 5
     finally:
+        gc.enable()
         signal.signal(signal.SIGUSR1, before)
     gc.collect()
     wait_until(lambda: ftray.get(ftray.put(0)) == 0 and len(get_core().runtime.entries) <= 1)
