@@ -1,7 +1,6 @@
 """Dask on ftray: `x.compute(scheduler=ftray_dask_get)`, or `enable_dask_on_ftray()` for the whole program.
 
-Role: names; Dask is imported on first use. The scheduler is in `scheduler.py`, and its callbacks are in `callbacks.py`
-and `progress.py`.
+Role: names; Dask is imported on first use. The scheduler is in `scheduler.py`, and its callbacks are in `callbacks.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _WHERE = {
     "persist": "scheduler",
     "dataframe_optimize": "scheduler",
     "RayDaskCallback": "callbacks",
-    "ProgressBarCallback": "progress",
+    "ProgressBarCallback": "callbacks",
 }
 _RAY_ALIASES = {
     "disable_dask_on_ray": "disable_dask_on_ftray",
@@ -48,8 +47,8 @@ def __dir__() -> list[str]:
 
 
 if TYPE_CHECKING:
+    from ftray.util.dask.callbacks import ProgressBarCallback as ProgressBarCallback
     from ftray.util.dask.callbacks import RayDaskCallback as RayDaskCallback
-    from ftray.util.dask.progress import ProgressBarCallback as ProgressBarCallback
     from ftray.util.dask.scheduler import dataframe_optimize as dataframe_optimize
     from ftray.util.dask.scheduler import disable_dask_on_ftray as disable_dask_on_ftray
     from ftray.util.dask.scheduler import enable_dask_on_ftray as enable_dask_on_ftray
