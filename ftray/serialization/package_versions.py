@@ -61,13 +61,13 @@ def with_imports(pickled: bytes, modules: list[str]) -> bytes:
     added = {package: version for package in packages if (version := _version_on_path(package))}
     if not added:
         return pickled
-    trailer = _trailer_of(pickled)
+    trailer = trailer_of(pickled)
     return pickled[: len(pickled) - len(trailer)] + _encoded(added | _decoded(trailer))
 
 
 def other_versions(pickled: bytes) -> tuple[tuple[str, str, str], ...]:
     """Each package of which this process is known to have another version, with the writer's version and that one."""
-    return _other_versions(_trailer_of(pickled))
+    return _other_versions(trailer_of(pickled))
 
 
 @lru_cache(maxsize=1024)
@@ -91,7 +91,7 @@ def _version_on_path(package: str) -> str:
     return _installed_version(package, file) if isinstance(file, str) else ""
 
 
-def _trailer_of(pickled: bytes | bytearray | memoryview) -> bytes:
+def trailer_of(pickled: bytes | bytearray | memoryview) -> bytes:
     return bytes(pickled[-4 - int.from_bytes(pickled[-4:-2], "little") :]) if pickled[-2:] == MAGIC else b""
 
 
@@ -110,7 +110,7 @@ def _encoded(versions: dict[str, str]) -> bytes:
 def describe_differences(pickled: bytes | bytearray | memoryview) -> str:
     """Sentences that name the packages in which the writer and this process differ; empty if none is known to."""
     differences = []
-    for package, written in _decoded(_trailer_of(pickled)).items():
+    for package, written in _decoded(trailer_of(pickled)).items():
         here = _reader_version(package)
         if here != written:
             differences.append(f"{package} (writer: {written}, reader: {here})")

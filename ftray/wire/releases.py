@@ -31,6 +31,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `FOR_NODES`, `ListJobFiles` | its refusal | its workers get no project, and its jobs share one copy of their files |
 | `py_executable`, `sent_files` | | it refuses the former, and installs a local wheel from its own disk |
 | `VersionsDiffer` | its refusal | its drivers and workers do not warn of a package's version |
+| `code_parts.py` | | its workers fail the calls of a function above `value_bytes_max` |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | bundles of a pool | 0 as the third field of the reply to `setup` | its workers get each batch in a call of its own |
 | packed rows in Dask's shuffles | no answer to `release` | a computation that starts beside it uses Dask's own tasks |

@@ -7,6 +7,7 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.actor": (
         "ftray.compat.patches.failures:end_actors_with_their_nodes",
         "ftray.compat.patches.private_attributes:add_to_actor_classes",
+        "ftray.compat.patches.unsupported_options:accept_in_classes",
     ),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
@@ -18,9 +19,13 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.startup.packaging": ("ftray.compat.patches.unsupported_fields:accept_in_pickles",),
     "ftray.runtime_env": ("ftray.compat.patches.unsupported_fields:accept_in_constructor",),
     "ftray.serialization.codec": ("ftray.compat.patches.pickling_errors:keep_original_types",),
+    "ftray.worker.rpc.function_table": ("ftray.compat.patches.arguments:accept_large_functions",),
     "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
     "ftray.worker.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
-    "ftray.api.remote_function": ("ftray.compat.patches.private_attributes:add_to_functions",),
+    "ftray.api.remote_function": (
+        "ftray.compat.patches.private_attributes:add_to_functions",
+        "ftray.compat.patches.unsupported_options:accept_in_functions",
+    ),
     "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),
     "ftray.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
     "ftray.jobs.client": (

@@ -8,6 +8,13 @@ from typing import Any
 
 from ftray.ids import PUT_INDEX
 
+FUNCTION_BYTES_MAX = 100 << 20
+"""Ray accepts 10**8 bytes. The rest leaves room for the differences between its pickles and ftray's."""
+
+
+def accept_large_functions(function_table: Any) -> None:
+    function_table.FunctionTable.split_bytes_max = FUNCTION_BYTES_MAX
+
 
 def accept_endless_timeout(objects: Any) -> None:
     own = objects.get

@@ -128,8 +128,8 @@ JOB_SETTINGS = _declare(
 )
 FUNCTIONS = _declare(
     "functions",
-    key="id of a function or class",
-    value="its pickle",
+    key="id of a function or class, or that id and the number of a part",
+    value="its pickle, or see `worker/rpc/code_parts.py`",
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )

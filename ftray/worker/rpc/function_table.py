@@ -1,7 +1,8 @@
 """Functions and classes in the GCS: the caller exports each once per session, and the worker fetches it.
 
 Role: shell. An oversized function is rejected at the call, before anything is sent. If the GCS still refuses one, the
-reason is stored in its place, so waiting workers raise it instead of hanging.
+reason is stored in its place, so waiting workers raise it instead of hanging. The alias allows functions that exceed
+one value of the GCS, which are stored in parts (`code_parts.py`).
 
 A worker whose GCS does not answer also asks the task's submitter, so that tasks run while the only head stalls. Actor
 classes need no such path: an actor cannot start without the GCS.
@@ -25,8 +26,9 @@ from ftray.gcs.state.tables import Code, kv_key
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.peer_messages import PeerQuery
+from ftray.worker.rpc import code_parts
 from ftray.worker.rpc.gcs_access import GcsAccess
-from ftray.worker.rpc.import_paths import stamped, unstamped
+from ftray.worker.rpc.import_paths import stamp_size, stamped, unstamped
 from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.rpc.version_warnings import VersionWarnings
 from ftray.worker.runtime.interrupts import interruptible
@@ -160,12 +162,17 @@ class HeldCode:
 
 
 class FunctionTable:
+    split_bytes_max = 0
+    """Code up to this size is accepted even if it must be stored in parts. The alias sets it."""
+
     def __init__(self, runtime: Runtime, gcs: GcsAccess, peers: Peers) -> None:
         self._runtime = runtime
         self._gcs = gcs
         self._peers = peers
         self.recent = RecentExports()
         self.held = HeldCode()
+        self._held_parts: dict[bytes, list[bytes]] = {}
+        """The keys of the parts of held code, by its id."""
         self.versions = VersionWarnings(runtime, peers)
         peers.serve(GetFunction, self._on_query)
 
@@ -178,7 +185,8 @@ class FunctionTable:
         runtime = self._runtime
         runtime.check_entry()
         data = stamped(runtime, data)
-        limit = min(runtime.config.value_bytes_max, runtime.config.frame_bytes_max - COMMAND_BYTES)
+        config = runtime.config
+        limit = min(max(config.value_bytes_max, self.split_bytes_max), config.frame_bytes_max - COMMAND_BYTES)
         if len(data) > limit:
             raise ValueError(
                 f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it "
@@ -203,21 +211,30 @@ class FunctionTable:
             reason = dump_inband(Refused(f"{name} could not be sent to workers: {result.message}"))
             self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, function_id, reason, False), lambda result: None)
 
+        own_value = data
+        parts: dict[bytes, bytes] = {}
+        if len(data) > runtime.config.value_bytes_max >= code_parts.PART_BYTES:
+            own_value, parts = code_parts.split(function_id, data, stamp_size(data))
         with runtime.lock:
             self.recent.add(function_id, data)
+            for key, value in (*parts.items(), (function_id, own_value)):
+                if holds:
+                    self._gcs.command(HoldKey(runtime.job_id, FUNCTIONS, key, value, runtime.worker_id), answered)
+                else:
+                    self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, key, value), answered)
             if holds:
-                self._gcs.command(HoldKey(runtime.job_id, FUNCTIONS, function_id, data, runtime.worker_id), answered)
+                if parts:
+                    self._held_parts[function_id] = list(parts)
                 self.release_unused()
-            else:
-                self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, function_id, data), answered)
             runtime.reactor.flush_dirty()
 
     def release_unused(self) -> None:
         """Releases the code that is no longer used here. Under the lock."""
         runtime = self._runtime
-        unused = self.held.take_unused()
-        for function_id in unused:
+        unused = []
+        for function_id in self.held.take_unused():
             self.recent.discard(function_id)
+            unused += [function_id, *self._held_parts.pop(function_id, ())]
         for start in range(0, len(unused), RELEASE_COUNT_MAX):
             keys = tuple(unused[start : start + RELEASE_COUNT_MAX])
             self._gcs.command(ReleaseKeys(runtime.job_id, FUNCTIONS, keys, runtime.worker_id), lambda result: None)
@@ -244,8 +261,8 @@ class FunctionTable:
         prefix = self._runtime.job_id + kv_key(FUNCTIONS, b"")
         self._gcs.kv_keys(JOB_KEYS, prefix, lambda keys: then({key[len(prefix) :] for key in keys}))
 
-    def _read(self, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
-        """The serialized function, from the GCS or the submitter, whichever answers first."""
+    def _read(self, function_id: bytes, submitter: PeerHello | None = None) -> bytes:
+        """The value under a function's key, from the GCS or the submitter, whichever answers first."""
         runtime = self._runtime
         answer = Answer()
 
@@ -264,6 +281,8 @@ class FunctionTable:
                     runtime.reactor.flush_dirty()
         self._gcs.wait(answer, "fetching a function that has not run here yet")
         data: bytes | None = answer.message
+        if data is None:
+            raise FtrayError("the function could not be fetched: no GCS answers")
         return data
 
     def fetch(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
@@ -274,10 +293,8 @@ class FunctionTable:
         self, function_id: bytes, submitter: PeerHello | None, inspect: Callable[[bytes], None] | None = None
     ) -> tuple[Any, int]:
         """Like `fetch`, with the bytes that it counts for. `inspect` gets the pickle before it is loaded."""
-        data = self._read(function_id, submitter)
-        if data is None:
-            raise FtrayError("the function could not be fetched: no GCS answers")
-        data = unstamped(data)
+        data = unstamped(self._read(function_id, submitter))
+        data = code_parts.join(function_id, data, self._read)
         if inspect is not None:
             inspect(data)
         with loading_refs(None):

@@ -180,13 +180,18 @@ def stamped(runtime: Runtime, data: bytes) -> bytes:
     return bytes((STAMP,)) + len(encoded).to_bytes(LENGTH_BYTES, "little") + encoded + data
 
 
+def stamp_size(data: bytes) -> int:
+    """The number of bytes before the pickle of a function or class."""
+    start = 1 + LENGTH_BYTES
+    return start + int.from_bytes(data[1:start], "little") if data[0] == STAMP else 0
+
+
 def unstamped(data: bytes) -> bytes:
     """In a worker: applies and strips the `Stamp` of a function or class."""
-    if data[0] != STAMP:
+    end = stamp_size(data)
+    if not end:
         return data
-    start = 1 + LENGTH_BYTES
-    end = start + int.from_bytes(data[1:start], "little")
-    stamp = msgspec.msgpack.decode(data[start:end], type=Stamp)
+    stamp = msgspec.msgpack.decode(data[1 + LENGTH_BYTES : end], type=Stamp)
     minor = stamp.python_minor or PYTHON_MINOR  # Functions in old journals state none.
     if mismatch := python_mismatch("this worker", "the program that defined its code", minor):
         raise FtrayError(mismatch)  # as for a detached actor after the cluster was restarted with another Python

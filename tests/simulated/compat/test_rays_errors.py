@@ -9,9 +9,10 @@ from support.simulation import simulated
 
 import ftray
 from ftray import runtime_env
+from ftray.api import actor, remote_function
 from ftray.api.calls import options
 from ftray.api.startup import packaging
-from ftray.compat.patches import pickling_errors, unsupported_fields
+from ftray.compat.patches import pickling_errors, unsupported_fields, unsupported_options
 from ftray.exceptions import RuntimeEnvSetupError, SerializationError
 from ftray.serialization import codec
 
@@ -71,3 +72,24 @@ def test_an_unsupported_field_fails_when_it_is_used(cluster, form):
 
     with pytest.raises(TypeError, match="unknown field 'nsigt'"):
         ftray.remote(runtime_env=form(nsigt="default"))(lambda: None)
+
+
+@simulated()
+def test_an_unsupported_option_fails_when_it_is_used(cluster):
+    unsupported_options.accept_in_classes(actor)
+    unsupported_options.accept_in_functions(remote_function)
+
+    @ftray.remote
+    class Sender:
+        @ftray.method(tensor_transport="nccl")
+        def weights(self):
+            pass
+
+    reserving = ftray.remote(object_store_memory=1)(lambda: "ran")
+    receiver = ftray.remote(enable_tensor_transport=True)(type("Receiver", (), {}))
+    for declared in (Sender, reserving, receiver):
+        with pytest.raises(TypeError, match="ftray does not have the option"):
+            declared.remote()
+    assert ftray.get(reserving.options(object_store_memory=None).remote()) == "ran"
+    with pytest.raises(TypeError, match="unknown option 'num_cpu'"):
+        ftray.remote(num_cpu=1)(lambda: None)

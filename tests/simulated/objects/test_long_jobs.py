@@ -11,10 +11,11 @@ from support.simulation import simulated
 
 import ftray
 from ftray import system
+from ftray.compat.patches.arguments import accept_large_functions
 from ftray.exceptions import ObjectReconstructionFailedLineageEvictedError
 from ftray.worker.core import get_core
 from ftray.worker.execution import functions
-from ftray.worker.rpc import function_table
+from ftray.worker.rpc import code_parts, function_table
 
 pytestmark = pytest.mark.heavy
 
@@ -86,6 +87,25 @@ def test_dropped_functions_leave_the_gcs_and_the_worker(cluster):
     for value in range(10):
         assert ftray.get(constant(value).remote()) == value
     wait_until(lambda: ftray.get(count.remote()) == 1 and exported() == 1)
+
+
+@simulated(settings={"value_bytes_max": 100_000})
+def test_code_above_the_limit_of_a_value_is_stored_and_released_in_parts(cluster):
+    release_at_once()
+    accept_large_functions(function_table)
+    code_parts.PART_BYTES = 50_000
+    weights = bytes(range(251)) * 900
+    function = constant(weights)
+    assert ftray.get(function.remote()) == weights
+    assert exported() == 6
+    del function
+    small = constant(1)
+    wait_until(lambda: ftray.get(small.remote()) and exported() == 1)
+
+    model = ftray.remote(max_restarts=1, max_task_retries=1)(type("Model", (), {"read": lambda self: weights})).remote()
+    assert ftray.get(model.read.remote()) == weights
+    ftray.kill(model, no_restart=False)
+    assert ftray.get(model.read.remote()) == weights
 
 
 @pytest.mark.parametrize("work_s", [0, 0.005], ids=["short", "worth a copy after a loss"])
