@@ -513,8 +513,9 @@ def _serialize_separately(
     inline_bytes_max: int,
     large: list[tuple[int | str, Serialized]],
 ) -> Serialized:
-    """Pickles the possibly large arguments in turn, the last with the whole, which finds the others in the pickler's
-    memo. An argument that proves large is added to `large` and replaced by None.
+    """Pickles the possibly large arguments in turn, and then the whole, which finds them in the pickler's memo. An
+    argument that proves large is added to `large` and replaced by None. Its pickle has none of the call's numbers or
+    strings, so the calls `f(table, 1)` and `f(table, 2)` can share it.
 
     The consecutive pickles form one: each ends with POP instead of STOP, so objects shared by small arguments stay
     shared. A large one is cut off and dropped from the memo. It keeps the small ones before it, which it may refer to.
@@ -525,36 +526,28 @@ def _serialize_separately(
     pickler = ValuePickler(file, buffers.append)
     before: Any = None
     begin = 0
-    left = len(unknown)
+    is_alone = len(positional) == 1 and not named  # Then a small argument needs only one pickle.
     outer, context.refs = context.refs, refs
     try:
         for places, place in unknown:
-            left -= 1
             buffers_before = len(buffers)
             refs_before = len(refs)
             if begin:
                 before = before or pickle.Pickler(file)
                 before.memo = pickler.memo  # the C pickler copies another's memo quickly
-            if left:
-                pickler.dump(places[place])
-            else:
-                pickler.dump([positional, named] if named else tuple(positional))
+            pickler.dump(tuple(positional) if is_alone else places[place])
             end = file.tell()
             size = end - begin
             if len(buffers) > buffers_before:
                 size += sum(buffer.raw().nbytes for buffer in buffers[buffers_before:])
-            if size > inline_bytes_max and not left:
-                apart = {id(places[place]) for places, place in unknown}
-                others = [value for value in (*positional, *named.values()) if id(value) not in apart]
-                size -= _serialize_plain(others).size
             if size <= inline_bytes_max:
-                if not left:
+                if is_alone:
                     return _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
                 file.seek(end - 1)
                 file.write(POP)
                 begin = end
                 continue
-            if not left:
+            if is_alone:
                 file.seek(end - 1)
                 file.write(POP)
                 pickler.dump(places[place])  # writes only a memo reference into the whole

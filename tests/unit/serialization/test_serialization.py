@@ -366,6 +366,13 @@ def test_top_level_references_become_dependencies_and_nested_ones_do_not() -> No
     assert isinstance(args[1], Ref)  # the caller's tuple and dict are left alone
 
 
+def test_the_pickle_of_a_large_argument_does_not_depend_on_the_numbers_beside_it() -> None:
+    table = dict.fromkeys(range(1_000))
+    calls = [((table, 1), {}), ((2, table), {}), ((table,), {"key": "three"})]
+    large = [serialize_args(args, kwargs, type(...), 1_000).large[0][1] for args, kwargs in calls]
+    assert len({each.to_bytes() for each in large}) == 1
+
+
 def test_an_object_shared_by_small_arguments_stays_shared_beside_large_ones() -> None:
     shared = [1]
     first = Holder(x=shared)
