@@ -92,6 +92,7 @@ def _version_on_path(package: str) -> str:
 
 
 def trailer_of(pickled: bytes | bytearray | memoryview) -> bytes:
+    """The pickle's trailer; empty if it has none."""
     return bytes(pickled[-4 - int.from_bytes(pickled[-4:-2], "little") :]) if pickled[-2:] == MAGIC else b""
 
 

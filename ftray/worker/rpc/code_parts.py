@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.serialization.package_versions import trailer_of
-
 MARK = b"\0ftray-code-parts-1"
 """No pickle starts with it. The number is the version of the format."""
 COUNT_BYTES = 4
@@ -20,9 +18,9 @@ PART_BYTES = 2 << 20
 """Small enough that replicating one part does not delay the leader's heartbeats."""
 
 
-def split(function_id: bytes, data: bytes, stamp_bytes: int) -> tuple[bytes, dict[bytes, bytes]]:
+def split(function_id: bytes, data: bytes, stamp_bytes: int, trailer_bytes: int) -> tuple[bytes, dict[bytes, bytes]]:
     """Returns the value for the code's own key, and the parts by their keys."""
-    end = len(data) - len(trailer_of(data))
+    end = len(data) - trailer_bytes
     parts = {
         _key(function_id, number): data[start : min(start + PART_BYTES, end)]
         for number, start in enumerate(range(stamp_bytes, end, PART_BYTES))

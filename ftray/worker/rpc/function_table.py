@@ -24,6 +24,7 @@ from ftray.gcs.state.commands import HoldKey, JobKvPut, ReleaseKeys
 from ftray.gcs.state.namespaces import FUNCTIONS, JOB_KEYS
 from ftray.gcs.state.tables import Code, kv_key
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
+from ftray.serialization.package_versions import trailer_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.peer_messages import PeerQuery
 from ftray.worker.rpc import code_parts
@@ -214,7 +215,7 @@ class FunctionTable:
         own_value = data
         parts: dict[bytes, bytes] = {}
         if len(data) > runtime.config.value_bytes_max >= code_parts.PART_BYTES:
-            own_value, parts = code_parts.split(function_id, data, stamp_size(data))
+            own_value, parts = code_parts.split(function_id, data, stamp_size(data), len(trailer_of(data)))
         with runtime.lock:
             self.recent.add(function_id, data)
             for key, value in (*parts.items(), (function_id, own_value)):
