@@ -117,7 +117,10 @@ class _Absent:
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> None:
         if name.startswith("ftray."):
-            from ftray.api.absent import find
+            from ftray.import_lock import ImportLockReleased
+
+            with ImportLockReleased():
+                from ftray.api.absent import find
 
             find(name)
 

@@ -22,6 +22,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 import ftray
 from ftray.compat.patches import PATCHES
+from ftray.import_lock import ImportLockReleased
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -172,7 +173,8 @@ def _find(name: str) -> ModuleSpec | None:
             spec.loader = loader
             spec.submodule_search_locations = []
         return spec
-    found: ModuleSpec | None = import_module("ftray.compat.raylibs").find_spec(name)
+    with ImportLockReleased():
+        found: ModuleSpec | None = import_module("ftray.compat.raylibs").find_spec(name)
     if found is None and name in SUBSTITUTES:
         return _second_name(name, SUBSTITUTES[name], None)
     return found
@@ -221,7 +223,8 @@ def _adapted_library(name: str, path: Sequence[str] | None) -> ModuleSpec | None
 
 def _explain_absence(name: str) -> ModuleSpec | None:
     """Raises ModuleNotFoundError if an import names a module for which ftray suggests an alternative."""
-    from ftray.api.absent import ABSENT
+    with ImportLockReleased():
+        from ftray.api.absent import ABSENT
 
     advice = ABSENT.get("ft" + name)
     only_asked = sys._getframe(3).f_code.co_name == "find_spec"  # `importlib.util.find_spec` must return None

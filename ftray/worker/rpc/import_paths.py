@@ -15,12 +15,10 @@ Rejected: notifying workers of each change (`sys.path` is a plain list, with no 
 
 from __future__ import annotations
 
-import _imp
 import importlib
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
@@ -28,6 +26,7 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
+from ftray.import_lock import ImportLockReleased
 from ftray.runtime_env import INSTALLED_FOLDER
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.paths import encode_path, received
@@ -215,21 +214,6 @@ def on_query(peer: PeerHello, query: GetImportPaths, reply: Reply) -> None:
     reply(msgspec.json.encode({query.what: present()}))
 
 
-@contextmanager
-def _without_import_lock() -> Iterator[None]:
-    """Python calls finders under its global import lock, which a thread that holds the runtime's lock may need."""
-    depth = 0
-    try:
-        with suppress(RuntimeError):  # This thread holds it no more.
-            while True:
-                _imp.release_lock()
-                depth += 1
-        yield
-    finally:
-        for _ in range(depth):
-            _imp.acquire_lock()
-
-
 class JobFinder:
     """Import finder that retries a missing module with the driver's current path."""
 
@@ -248,7 +232,7 @@ class JobFinder:
         """Implements the import finder protocol: None if the module is not found."""
         if path is not None or self.driver is None or not self._may_ask(name):
             return None
-        with _without_import_lock():
+        with ImportLockReleased():  # A thread that holds the runtime's lock may need it.
             paths = self._ask(self.driver)
         if paths is None:
             return None

@@ -101,7 +101,7 @@ CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
-    "ftray.durable.log", "ftray.memory.heap_estimates", "ftray.projects", PORTABILITY,
+    "ftray.durable.log", "ftray.memory.heap_estimates", "ftray.projects", PORTABILITY, "ftray.import_lock",
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -166,7 +166,7 @@ EVERYTHING = ("ftray", "ftray.*")
 # Who may import whom. A name stands for itself and all below it, but "ftray" is only the package's own module of public
 # names, and "ftray.*" is all of ours. A package may always import itself.
 MAY_IMPORT: dict[str, tuple[str, ...]] = {
-    "ftray": ("ftray.api", "ftray.exceptions", "ftray.ids"),
+    "ftray": ("ftray.api", "ftray.exceptions", "ftray.ids", "ftray.import_lock"),
     "ftray.ids": (),
     "ftray.hash_seed": (),
     "ftray.config": ("ftray.hash_seed",),
