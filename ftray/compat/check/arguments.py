@@ -67,7 +67,10 @@ def of_call(name: str, function: object, keywords: Table) -> Failures:
     except (TypeError, ValueError):
         return
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    for keyword, (place, _) in keywords.entries.items():
+    for keyword, (place, value) in keywords.entries.items():
+        # A parameter of the type None exists only so that Ray's programs may pass its default.
+        if keyword in parameters and parameters[keyword].annotation == "None" and plain(value):
+            yield place, TypeError(f"ftray does not support the parameter {keyword!r} of {name}(): leave it out")
         if keyword in parameters or keyword in added_by_wrapper:
             continue
         if function is ftray.init:

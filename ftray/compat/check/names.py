@@ -44,16 +44,21 @@ def value_of(name: str) -> object:
     return None if isinstance(found, Missing) else found
 
 
-def refusal_of_call(name: str) -> NotImplementedError | None:
-    """Returns the error of a function that exists only so that it can be imported."""
-    function = value_of(name)
+def refusal_of_call(name: str) -> Exception | None:
+    """Returns the error of calling a name that exists, but cannot be called as Ray's can."""
+    called = value_of(name)
+    if inspect.ismodule(called):
+        advice = ABSENT["ftray.util.client"] if name == "ray.client" else f"replace or guard this use; {MANUAL}"
+        return TypeError(f"ftray has no function {name}: {advice}")
+    is_class = inspect.isclass(called)
+    function = vars(called).get("__init__") if is_class else called
     if not inspect.isfunction(function) or not _is_stand_in(function):
         return None
     code = function.__code__
     # A function that refers to nothing but this error is harmless to call.
-    if code.co_names == ("NotImplementedError",) and not (code.co_argcount or code.co_kwonlyargcount):
+    if code.co_names == ("NotImplementedError",) and code.co_argcount + code.co_kwonlyargcount == is_class:
         try:
-            function()
+            function(*[None] * code.co_argcount)  # The argument of a constructor is `self`.
         except NotImplementedError as error:
             return NotImplementedError(f"{name}() is not supported: {error}")
     return None

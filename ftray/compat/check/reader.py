@@ -194,6 +194,8 @@ class Reader:
     def _assign(self, target: ast.expr, value: Value) -> None:
         if isinstance(target, ast.Name):
             self._bind(target.id, value)
+        elif (name := _own_attribute(target)) is not None:
+            self._bind(name, value if isinstance(value, Table) else None)
         elif isinstance(target, ast.Subscript):
             table = self._value(target.value)
             added = self._table([(self._value(target.slice), self._place(target), value)])
@@ -265,6 +267,8 @@ class Reader:
             case ast.NamedExpr():
                 self._bind(node.target.id, self._value(node.value))
                 return self._scope[node.target.id]
+            case ast.Attribute() if (own := _own_attribute(node)) is not None:
+                return self._scope.get(own)
             case ast.Attribute():
                 return self._attribute(self._value(node.value), node)
             case ast.Call():
@@ -420,6 +424,14 @@ def _presence(name: str) -> Guard | None:
     if names.failure(name):
         return Guard.FALSE
     return None if names.value_of(name) is None else Guard.TRUE
+
+
+def _own_attribute(node: ast.AST) -> str | None:
+    """Returns a name like `self.env`, which counts as a variable of its method."""
+    match node:
+        case ast.Attribute(value=ast.Name(id="self"), attr=name):
+            return f"self.{name}"
+    return None
 
 
 def _is_rays(name: str) -> bool:

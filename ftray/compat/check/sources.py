@@ -23,6 +23,7 @@ SKIPPED_FOLDERS = (*INSTALLATION_FOLDERS, "node_modules", "__pycache__")
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 PYTHON_CELL_MAGICS = ("time", "timeit", "capture", "prun")
 _MAY_USE_RAY = re.compile(rb"\bray\b|\.remote\b")
+_SHEBANG = re.compile(rb"#!.*\b(python|uv run)")
 _TIMED_LINE = re.compile(r"^([ \t]*)%time(?:it)?[ \t]+(?=\w)", re.MULTILINE)
 _IPYTHON_LINE = re.compile(
     r"^([ \t]*)(?:(?:\w+ *= *)?(?:%+\w|!(?!=)|\?)|(?:pip|conda) install |[\w.]+\?+$)(?:.*\\\n)*.*", re.MULTILINE
@@ -66,7 +67,15 @@ def _belongs_to_project(path: str) -> bool:
     if os.path.isdir(path):
         # A linked folder is often a data set, or leads out of the project.
         return not os.path.islink(path) and not any(os.path.exists(os.path.join(path, x)) for x in ENVIRONMENT_MARKS)
-    return name.endswith((".py", ".ipynb")) and os.path.isfile(path)
+    return os.path.isfile(path) and (name.endswith((".py", ".ipynb")) or ("." not in name and _is_python_script(path)))
+
+
+def _is_python_script(path: str) -> bool:
+    try:
+        with open(path, "rb") as file:
+            return _SHEBANG.match(file.readline(256)) is not None
+    except OSError:
+        return False
 
 
 def read_cells(path: str) -> dict[int, str | bytes]:

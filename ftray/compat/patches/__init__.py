@@ -10,7 +10,10 @@ PATCHES: dict[str, tuple[str, ...]] = {
         "ftray.compat.patches.unsupported_options:accept_in_classes",
     ),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
-    "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
+    "ftray.api.lifecycle": (
+        "ftray.compat.patches.variables:honour_in_init",
+        "ftray.compat.patches.values:report_version_in_sessions",
+    ),
     "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),
     "ftray.api.calls.options": (
         "ftray.compat.patches.arguments:accept_empty_names_of_calls",

@@ -7,16 +7,42 @@ through `RuntimeEnv.of`, which still refuses.
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+import warnings
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
+from ftray.exceptions import did_you_mean
+
+
+def _is_unsupported(name: str, value: Any) -> bool:
+    runtime_env = import_module("ftray.runtime_env")
+    if name not in ("working_dir", "py_modules"):
+        return name in runtime_env.LATER and bool(value)
+    paths = value if isinstance(value, list | tuple) else [value]
+    return any(isinstance(x, str) and "://" in x and not runtime_env.PACKAGE_URI.fullmatch(x) for x in paths)
+
 
 def _split(environment: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Returns the fields that can be validated, and the unsupported ones that are set."""
-    later = import_module("ftray.runtime_env").LATER
-    unsupported = {name: value for name, value in environment.items() if name in later and value is not None}
-    return {name: value for name, value in environment.items() if name not in unsupported}, unsupported
+    """Returns the fields that can be validated, and the unsupported ones that ask for something."""
+    runtime_env = import_module("ftray.runtime_env")
+    supported = {}
+    unsupported = {}
+    for name, value in environment.items():
+        if _is_unsupported(name, value):
+            unsupported[name] = value
+        elif name not in runtime_env.LATER:
+            supported[name] = value
+    return supported, unsupported
+
+
+def _without_own_fields(fields: dict[str, Any], known: Sequence[str]) -> dict[str, Any]:
+    """Ray accepts fields that a program has made up. One that looks misspelt stays, so that it is refused."""
+    own = [name for name in fields if name not in known and not did_you_mean(name, known, "")]
+    for name in own:
+        if not name.startswith("_"):
+            warnings.warn(f"ftray ignores the unknown field {name!r} of runtime_env: use env_vars", stacklevel=1)
+    return {name: value for name, value in fields.items() if name not in own}
 
 
 def accept_in_constructor(runtime_env: Any) -> None:
@@ -26,13 +52,14 @@ def accept_in_constructor(runtime_env: Any) -> None:
     @functools.wraps(own_init)
     def init(self: Any, **fields: Any) -> None:
         supported, unsupported = _split(fields)
-        own_init(self, **supported)
+        own_init(self, **_without_own_fields(supported, (*runtime_env.FIELDS, *runtime_env.LATER)))
         dict.update(self, unsupported)
 
     @functools.wraps(own_of)
     def of(cls: Any, value: Any) -> Any:
         environment = own_of(cls, value)
-        runtime_env._refuse(_split(environment)[1])
+        if unsupported := _split(environment)[1]:
+            own_init(cls(), **unsupported)  # It raises the refusal.
         return environment
 
     runtime_env.RuntimeEnv.__init__ = init

@@ -17,6 +17,11 @@ def report_resources_as_ray(ftray: Any) -> None:
         vars(ftray).pop(name, None)
 
 
+def report_version_in_sessions(lifecycle: Any) -> None:
+    lifecycle.Session.ray_version = property(lambda session: __import__("ray").__version__)
+    lifecycle.Session.ray_commit = property(lambda session: __import__("ray").__commit__)
+
+
 def submit_jobs_as_ray(client: Any) -> None:
     """A program that imports `ray` submits programs that do so too."""
     client.JobSubmissionClient.submit_job.__kwdefaults__["as_ray"] = True

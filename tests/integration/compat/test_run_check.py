@@ -177,20 +177,27 @@ SAMPLES = {
         ray.init(gone=1)  # fails: no option 'gone'
         ray.wait([], gone=1)  # fails: no parameter 'gone'
         ray.get([], timeout=1)
+        ray.put(1, _owner=holder)  # fails: parameter '_owner'
+        ray.put(1, _owner=None)
+        ray.client("host").connect()  # fails: ftray://HOST:PORT
+        ray._private.log_monitor.LogMonitor("logs")  # fails: has no log monitor
     """,
     "environments": """
         env = {
             "pip": ["numpy"],
             "env_vars": {"A": value},
             "conda": name,  # fails: 'conda' is not available
-            "mpi": {},
+            "mpi": {"args": []},
         }
         env["image_uri"] = "x"  # fails: image_uri
         env.pop("mpi")
         env["config"] = env
         ray.init(runtime_env=env)
         ray.init(runtime_env={"conda": None})
-        ray.runtime_env.RuntimeEnv(container={})  # fails: container
+        ray.runtime_env.RuntimeEnv(container={"image": "x"})  # fails: container
+        def start(self):
+            self.env = {"conda": "x"}  # fails: conda
+            ray.init(runtime_env=self.env)
         client.submit_job(runtime_env=dict(working_dir="s3://bucket/a.zip"))  # fails: s3://
         options.update({"runtime_env": {"nsight": "default"}})  # fails: nsight
         own_function(runtime_env={"own_field": 1}, other={"conda": "x"})
@@ -199,6 +206,7 @@ SAMPLES = {
 }
 FAILING = "# é\nimport ray.gone\n"
 SAVED = {
+    "script": FAILING.replace("#", "#!/usr/bin/env python3").encode(),
     "bom.py": FAILING.encode("utf-8-sig"),
     "crlf.py": FAILING.replace("\n", "\r\n").encode(),
     "latin.py": FAILING.replace("#", "# coding: latin-1").encode("latin-1"),

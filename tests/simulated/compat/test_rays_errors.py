@@ -70,6 +70,11 @@ def test_an_unsupported_field_fails_when_it_is_used(cluster, form):
         with pytest.raises(RuntimeEnvSetupError, match="'nsight' is not available"):
             ftray.get(ftray.remote(lambda used: used.remote()).remote(declared))
 
+    remote_folder = ftray.remote(runtime_env=form(working_dir="s3://bucket/code.zip"))(lambda: None)
+    with pytest.raises(RuntimeEnvSetupError, match="s3:// are not available"):
+        remote_folder.remote()
+    with pytest.warns(UserWarning, match="ignores the unknown field 'team'"):
+        assert ftray.get(ftray.remote(runtime_env=form(team="a", container={}))(lambda: "ran").remote()) == "ran"
     with pytest.raises(TypeError, match="unknown field 'nsigt'"):
         ftray.remote(runtime_env=form(nsigt="default"))(lambda: None)
 

@@ -2,4 +2,5 @@
 
 from __future__ import annotations
 
+from ftray.compat.ray_only.util.state.api import *  # noqa: F403
 from ftray.util.state import *  # noqa: F403
