@@ -50,13 +50,15 @@ SELF_CONTAINED = ("ray._private.log",)
 ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_all"}
 """Library -> the function of this package that adds the private names which only it uses."""
 ADAPTATIONS = {
-    "ray.data._internal.execution.operators.actor_pool_map_operator": "handles:retire_released_actors",
-    "ray.serve.scripts": "serve.commands:import_from_here",
-    "ray.serve._private.common": "serve.proxies:use_kept_handles",
-    "ray.serve._private.replica": "serve.proxies:keep_pushed_handles",
-    "ray.serve._private.deployment_scheduler": "serve.placement:adapt_scheduler",
+    "ray.data._internal.execution.interfaces.physical_operator": ("handles:cancel_without_actor_ids",),
+    "ray.data._internal.execution.operators.actor_pool_map_operator": ("handles:retire_released_actors",),
+    "ray.serve.scripts": ("serve.commands:import_from_here",),
+    "ray.serve._private.common": ("serve.proxies:use_kept_handles",),
+    "ray.serve._private.replica": ("serve.proxies:keep_pushed_handles", "serve.replica_grpc:guard_direct_uses"),
+    "ray.serve._private.request_router.replica_wrapper": ("serve.replica_grpc:guard_direct_uses",),
+    "ray.serve._private.deployment_scheduler": ("serve.placement:adapt_scheduler",),
 }
-"""Module of Ray's -> a function of this package, which is called with it once it has run."""
+"""Module of Ray's -> functions of this package, which are called with it once it has run."""
 IMPORT_THRESHOLD = 1_000_000
 
 
@@ -163,8 +165,8 @@ class _Loader(SourceFileLoader):
     def _exec(self, module: ModuleType) -> None:
         _prepare(self._ray, self.name)
         super().exec_module(module)
-        if self.name in ADAPTATIONS:
-            _call(ADAPTATIONS[self.name], module)
+        for adaptation in ADAPTATIONS.get(self.name, ()):
+            _call(adaptation, module)
 
     def _exec_untested(self, module: ModuleType, library: str) -> None:
         if not _is_worker():

@@ -1,12 +1,14 @@
-"""What Ray Data needs of generators and actors: private methods, and the end of actors that it has released."""
+"""What Ray Data needs of generators and actors: private methods, cancellation, and the end of released actors."""
 
 from __future__ import annotations
 
+import contextlib
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
 
 from ftray.api.actor_handles import ActorHandle
+from ftray.api.cancel import cancel
 from ftray.api.generators import ObjectRefGenerator
 from ftray.api.objects import ObjectRef, wait
 from ftray.tasks.actor_calls import PENDING
@@ -49,6 +51,20 @@ def retire_released_actors(module: ModuleType) -> None:
             core.actors.retirement.retire(actor._ftray_calls)
 
     module._ActorPool._release_running_actor = release_and_retire
+
+
+def cancel_without_actor_ids(module: ModuleType) -> None:
+    """Before Ray 2.59, Data reads from a task's id whether it is an actor's call, for which `force` is an error.
+    ftray's ids do not say that."""
+
+    def cancel_task(task: Any, force: bool) -> None:
+        if force:
+            with contextlib.suppress(ValueError):
+                return cancel(task.get_waitable(), force=True)
+        return cancel(task.get_waitable())
+
+    if "actor_id" in module.OpTask._cancel.__code__.co_names:
+        module.OpTask._cancel = cancel_task
 
 
 def add_methods() -> None:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import textwrap
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.compat.api_version import RAY_VERSION
 from ftray.compat.raylibs.cluster import max_resources
+from ftray.compat.raylibs.serve.commands import start_arguments
 from ftray.compat.raylibs.versions import SUPPORTED, TESTED_VERSIONS, UNSUPPORTED, refusal
 from ftray.gcs.state.tables import NodeRecord
 
@@ -148,6 +150,78 @@ def test_a_library_whose_import_has_failed_is_not_handed_out(tmp_path):
                 exec(statement)
     """
     run_with(tmp_path, untested_ray({"tune/__init__.py": "from ray import tune\nimport not_installed"}), program)
+
+
+def oldest_ray(libraries):
+    return {**untested_ray(libraries), "ray/_version.py": f'version = "{TESTED_VERSIONS[0]}"'}
+
+
+def test_an_older_data_cancels_without_reading_an_actor_from_a_tasks_id(tmp_path):
+    libraries = {
+        "data/__init__.py": "",
+        "data/_internal/__init__.py": "",
+        "data/_internal/execution/__init__.py": "",
+        "data/_internal/execution/interfaces/__init__.py": "",
+        "data/_internal/execution/interfaces/physical_operator.py": """
+            class OpTask(str):
+                def get_waitable(self): return self
+                def _cancel(self, force): self.actor_id()
+        """,
+    }
+    program = """
+        from ray.data._internal.execution.interfaces.physical_operator import OpTask
+        from ftray.compat.raylibs import handles
+
+        def cancel(work, force=False):
+            if force and work == "call":
+                raise ValueError
+            cancelled.append((work, force))
+
+        handles.cancel = cancel
+        cancelled = []
+        for work, force in (("task", False), ("task", True), ("call", True)):
+            OpTask(work)._cancel(force)
+        assert cancelled == [("task", False), ("task", True), ("call", False)]
+    """
+    run_with(tmp_path, oldest_ray(libraries), program)
+
+
+def test_an_older_serve_that_calls_grpc_itself_gets_a_guarded_port(tmp_path):
+    libraries = {
+        "serve/__init__.py": "",
+        "serve/_private/__init__.py": "",
+        "serve/_private/replica.py": "import grpc\nclass ReplicaActor: pass",
+        "serve/_private/request_router/__init__.py": "",
+        "serve/_private/request_router/replica_wrapper.py": "import grpc",
+    }
+    grpc = "from unittest.mock import MagicMock\naio = MagicMock(ServerInterceptor=object)"
+    program = """
+        import grpc, pickle
+        from unittest.mock import Mock
+        from ray.serve._private import replica
+        from ray.serve._private.request_router import replica_wrapper
+        from ftray.compat.raylibs.serve import replica_grpc
+
+        replica_grpc.running_core = lambda: Mock(runtime=Mock(token=b"token", reactor=Mock(tls_dir="")))
+        replica_grpc.get_node_ip_address = lambda: "127.0.0.1"
+        replica.grpc.aio.server(options=[]).add_insecure_port("[::]:0")
+        assert grpc.aio.server.call_args.kwargs["interceptors"]
+        grpc.aio.server().add_insecure_port.assert_called_once_with("127.0.0.1:0")
+
+        of_a_router = pickle.loads(pickle.dumps(replica_wrapper.grpc))
+        of_a_router.aio.insecure_channel("127.0.0.1:1").unary_unary("method")(b"request")
+        assert replica_grpc.HEADER in dict(grpc.aio.insecure_channel().unary_unary().call_args.kwargs["metadata"])
+    """
+    run_with(tmp_path, {**oldest_ray(libraries), "grpc.py": grpc}, program)
+
+
+@pytest.mark.parametrize(("location", "former"), [("EveryNode", "EveryNode"), ("Disabled", "NoServer")])
+def test_a_configuration_starts_serve_with_the_parameters_of_its_version(location, former):
+    options = SimpleNamespace(model_dump=dict)
+    wanted = SimpleNamespace(http_options=options, grpc_options=options, proxy_location=SimpleNamespace(value=location))
+    assert start_arguments(wanted, ()) == {"http_options": {"location": former}, "grpc_options": {}}
+    newer = start_arguments(wanted, ["proxy_location"])
+    assert newer == {"http_options": {}, "grpc_options": {}, "proxy_location": wanted.proxy_location}
 
 
 def test_an_applications_state_is_picklable(tmp_path):

@@ -6,9 +6,11 @@ without a dashboard, and whichever head is alive.
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import sys
+from collections.abc import Container
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -20,6 +22,13 @@ from ftray.exceptions import FtrayError
 
 RAYS_DEFAULT_ADDRESS = "http://localhost:8265"
 NAMESPACE = "serve"
+START_FIELDS = {
+    "proxy_location": "proxy_location",
+    "global_logging_config": "logging_config",
+    "global_tracing_config": "tracing_config",
+    "controller_options": "controller_options",
+}
+"""A parameter of the function that starts Serve -> the field of a configuration file that gives its value."""
 
 
 class Printer:
@@ -53,6 +62,16 @@ def import_from_here(scripts: ModuleType) -> None:
     sys.path.append(os.getcwd())
 
 
+def start_arguments(wanted: Any, parameters: Container[str]) -> dict[str, Any]:
+    """The arguments that start Serve for a configuration file. Older versions of Serve have fewer parameters."""
+    arguments = {name: getattr(wanted, field) for name, field in START_FIELDS.items() if name in parameters}
+    http_options = wanted.http_options.model_dump()
+    if "proxy_location" not in parameters:
+        location = wanted.proxy_location.value
+        http_options["location"] = "NoServer" if location == "Disabled" else location
+    return {**arguments, "http_options": http_options, "grpc_options": wanted.grpc_options.model_dump()}
+
+
 class SubmissionClient:
     def __init__(self, address: str) -> None:
         if address == RAYS_DEFAULT_ADDRESS:
@@ -74,14 +93,8 @@ class SubmissionClient:
 
     def deploy_applications(self, config: dict[str, Any]) -> None:
         wanted = import_module("ray.serve.schema").ServeDeploySchema.model_validate(config)
-        client = import_module("ray.serve._private.api").serve_start(
-            http_options=wanted.http_options.model_dump(),
-            proxy_location=wanted.proxy_location,
-            grpc_options=wanted.grpc_options.model_dump(),
-            global_logging_config=wanted.logging_config,
-            global_tracing_config=wanted.tracing_config,
-            controller_options=wanted.controller_options,
-        )
+        start = import_module("ray.serve._private.api").serve_start
+        client = start(**start_arguments(wanted, inspect.signature(start).parameters))
         if wanted.logging_config:
             client.update_global_logging_config(wanted.logging_config)
         client.deploy_apps(wanted)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from types import ModuleType
 from typing import Any
 
 import grpc  # type: ignore[import-untyped,import-not-found,unused-ignore]
@@ -77,3 +79,35 @@ def open_channel(address: str, options: Sequence[tuple[str, Any]] | None = None,
             "`_by_reference=False`, and do not set RAY_SERVE_USE_GRPC_BY_DEFAULT or RAY_SERVE_PROXY_USE_GRPC"
         )
     return _Channel(grpc.aio.insecure_channel(address, options=options))
+
+
+class _Overlay:
+    """An object, with some of its attributes replaced."""
+
+    def __init__(self, base: Any, **replaced: Any) -> None:
+        self._base = base
+        vars(self).update(replaced)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._base, name)
+
+
+def _server_with_own_port(options: Sequence[tuple[str, Any]] | None = None) -> Any:
+    server = create_server(options=options)
+    return _Overlay(server, add_insecure_port=partial(add_port, server))
+
+
+class _GuardedGrpc(_Overlay):
+    """Stands for the module `grpc`. Serve pickles it, as a global of its request router."""
+
+    def __init__(self) -> None:
+        super().__init__(grpc, aio=_Overlay(grpc.aio, server=_server_with_own_port, insecure_channel=open_channel))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _GuardedGrpc, ()
+
+
+def guard_direct_uses(module: ModuleType) -> None:
+    """Before Ray 2.58, Serve makes the server and its channels with `grpc` itself, and not through Ray's core."""
+    if not {"create_grpc_server_with_interceptors", "init_grpc_channel"} & vars(module).keys():
+        vars(module)["grpc"] = _GuardedGrpc()
