@@ -88,6 +88,8 @@ def case_killed_node(nodes, folder):
 
 def case_killed_node_with_notice(nodes, folder):
     """The workers learn of the drain and its deadline, and the retry is not counted as a failure."""
+    if not hasattr(train, "get_preemption_info"):
+        return  # Train reacts to a notice from Ray 2.58 on.
 
     def loop():
         if train.get_checkpoint() is not None:
