@@ -43,6 +43,7 @@ def add_to_actor_classes(module: Any) -> None:
 
 def add_to_functions(module: Any) -> None:
     module.RemoteFunction._default_options = property(lambda remote: dict(remote._options))
+    module.RemoteFunction._function_name = property(lambda remote: f"{remote.__module__}.{remote.__name__}")
 
 
 def add_to_context(module: Any) -> None:
