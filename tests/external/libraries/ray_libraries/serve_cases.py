@@ -289,6 +289,8 @@ def case_killed_replica_and_node(nodes, folder):
 
 
 def case_killed_node_with_notice(nodes, folder):
+    if int(ray.__version__.split(".")[1]) < 60:
+        return  # Serve asks which nodes are draining from Ray 2.60 on.
     handle = run(Version.options(max_replicas_per_node=None).bind("one"))
     leaving = replicas("Version")[0]["node_id"]
     with load(lambda: handle.remote().result()) as outcomes:
