@@ -47,6 +47,7 @@ LEFT_OUT = {
         "dag:Input*.get_result_type", "dag:InputNode.set_context", "dag:InputAttributeNode.key", "dag:plot",
         "dag:CollectiveOutputNode", "dag:*Future", "dag:DAGContext",
     ),
+    "`ftray.client` is a package; a client connects with `init`": (":client",),
     "macOS, and slices of TPU pods": ("util.accelerators:APPLE_*", "util.accelerators:tpu"),
 }  # fmt: skip
 """Reason -> patterns of `module:name`."""

@@ -16,6 +16,7 @@ from ftray.cluster_utils import free_ports
 
 PORT, NODE_PORT = free_ports(2)
 os.environ.setdefault("RAY_SERVE_WORKER_PROXY_HTTP_PORT", str(NODE_PORT))  # Nodes read it when they import Serve.
+os.environ.setdefault("TEST_WORKER_NODE_HTTP_PORT", str(NODE_PORT))  # This is its name before Ray 2.57.
 
 import grpc  # noqa: E402
 import httpx  # noqa: E402
@@ -29,6 +30,7 @@ from pydantic import BaseModel  # noqa: E402
 from ray import serve  # noqa: E402
 from ray.serve.config import DeploymentActorConfig  # noqa: E402
 
+RAY_VERSION = tuple(int(part) for part in ray.__version__.split(".")[:2])
 QUICK = {"health_check_period_s": 1, "graceful_shutdown_wait_loop_s": 0.2, "logging_config": {"log_level": "WARNING"}}
 
 
@@ -289,7 +291,7 @@ def case_killed_replica_and_node(nodes, folder):
 
 
 def case_killed_node_with_notice(nodes, folder):
-    if int(ray.__version__.split(".")[1]) < 60:
+    if RAY_VERSION < (2, 60):
         return  # Serve asks which nodes are draining from Ray 2.60 on.
     handle = run(Version.options(max_replicas_per_node=None).bind("one"))
     leaving = replicas("Version")[0]["node_id"]
@@ -360,6 +362,8 @@ def case_killed_cluster(nodes, folder):
     nodes.add()
     assert until(get, "the application answers") == "kept"
     nodes.connect()
+    if RAY_VERSION < (2, 57):
+        serve.context._set_global_client(None)  # These versions keep the client of the session that has ended.
     assert serve.get_app_handle("default").remote().result() == "kept"
 
 
