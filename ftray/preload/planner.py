@@ -9,6 +9,9 @@ Rules:
   its program has also named libraries: it may need none, and a plain worker is usually idle.
 - Code that a preloaded worker could not serve is *barred* for the rest of its job. All tasks count as one, since they
   share workers.
+- A module that has ended the servers of `UNSAFE_TRIES` profiles is left out for all that differ only in their
+  assignment, until all servers are idle. A program that gives each rank its own variables would otherwise repeat the
+  failing import for each actor.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ LOADING_MS = 600_000.0
 MEMORY_PAUSE_MS = 60_000.0
 PROFILES_MAX = 64
 CODES_MAX = 1_000
+UNSAFE_TRIES = 2
+"""More than one, because a variable of the first profile may have made the import unsafe."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -66,6 +71,11 @@ class Profile(NamedTuple):
     """The modules in the runtime environment's `preload`."""
     hash_seed: int | None = None
     """The hash seed of `python`, if it is not the cluster's."""
+
+    @property
+    def installation(self) -> Profile:
+        """The profile without its variables and working directory."""
+        return self._replace(assignment=b"")
 
 
 class Work(NamedTuple):
@@ -128,6 +138,8 @@ class Planner:
         self.jobs: dict[bytes, JobImports] = {}
         self._codes: dict[str, None] = {}
         """The names of code that has imported libraries, in any job."""
+        self._unsafe: dict[tuple[Profile, str], int] = {}
+        """By installation and module: the number of servers that the import has ended."""
         self._ids = itertools.count(1)
 
     # --- what workers import -----------------------------------------------------------------------------------------
@@ -237,7 +249,11 @@ class Planner:
         self._reset(server)
         if is_stale:
             server.refused.clear()
-        if not unsafe:
+            self._unsafe.clear()
+        if unsafe:
+            key = server.profile.installation, unsafe
+            _put(self._unsafe, key, self._unsafe.get(key, 0) + 1, CODES_MAX)
+        else:
             server.failures = 1 if server.started_ms + HEALTHY_MS <= now_ms else server.failures + 1
             if server.failures > 1:
                 self._pause(server, now_ms + PAUSE_MS.pause(server.failures - 2))
@@ -276,6 +292,8 @@ class Planner:
                 server.wanted.clear()
                 if server.phase is not Phase.STOPPED:
                     self._stop(server, "it is idle")
+        if all(server.used_ms + self.idle_ms <= now_ms for server in self.servers.values()):
+            self._unsafe.clear()
 
     def is_waiting_for_cpu(self, now_ms: float) -> bool:
         return any(x.wanted and x.due_ms > now_ms and x.phase is not Phase.LOADING for x in self.servers.values())
@@ -295,7 +313,9 @@ class Planner:
 
     def _usable(self, profile: Profile, modules: Iterable[str]) -> list[str]:
         refused = server.refused if (server := self.servers.get(profile)) is not None else ()
-        return [each for each in modules if each not in refused and package_of(each) not in UNSAFE]
+        allowed = [each for each in modules if each not in refused and package_of(each) not in UNSAFE]
+        installation = profile.installation
+        return [each for each in allowed if self._unsafe.get((installation, each), 0) < UNSAFE_TRIES]
 
     def _load(self, server: Server, now_ms: float) -> bool:
         if not server.wanted or server.phase is Phase.LOADING or now_ms < server.paused_until_ms:
