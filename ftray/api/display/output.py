@@ -32,6 +32,8 @@ class OutputPrinter:
         self._thread: system.Thread | None = None
         self._screen = Screen()
         self._writing = system.RLock()
+        self.is_muted = False
+        """Whether messages are discarded when they arrive. `write` still prints."""
 
     def write(self, lines: Iterable[OutputLine], dropped: int = 0) -> None:
         """Prints now, from any thread."""
@@ -39,6 +41,8 @@ class OutputPrinter:
             write(lines, dropped, self._screen)
 
     def __call__(self, message: Any) -> None:
+        if self.is_muted:
+            return
         self._queue.put(message)
         if self._thread is None:
             try:
