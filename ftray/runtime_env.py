@@ -43,6 +43,13 @@ LATER = frozenset(
     )
 )  # fmt: skip
 """Ray's fields that this version does not support, listed for a clear error."""
+_ADVICE = {
+    **dict.fromkeys(("nsight", "rocprof_sys"), "leave it out, or profile inside the task or actor"),
+    "mpi": "run mpirun as a subprocess of the task or actor",
+    "java_jars": "run Java as a subprocess of the task or actor",
+    "plugins": "prepare workers with worker_process_setup_hook",
+}
+"""What to do instead of the unsupported fields that do not provide Python's dependencies."""
 
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "VECLIB_MAXIMUM_THREADS",
@@ -388,9 +395,10 @@ def for_viewers(environment: Mapping[str, Any]) -> dict[str, Any]:
 def _refuse(others: Mapping[str, Any]) -> None:
     for name in others:
         if name in LATER:
+            advice = _ADVICE.get(name, "install the dependencies on every node instead")
             raise RuntimeEnvSetupError(
-                f"runtime_env field {name!r} is not available in this version of ftray: install the dependencies on "
-                f"every node instead. Supported fields: {', '.join(FIELDS)}"
+                f"runtime_env field {name!r} is not available in this version of ftray: {advice}. "
+                f"Supported fields: {', '.join(FIELDS)}"
             )
         hint = did_you_mean(name, FIELDS, ".")
         raise UsageTypeError(f"unknown field {name!r} of runtime_env{hint} Valid fields: {', '.join(FIELDS)}")

@@ -59,6 +59,7 @@ RAY_VARIABLES = {
     "RAY_DEFAULT_OBJECT_STORE_MEMORY_PROPORTION": "use init(object_store_memory=...)",
     "RAY_NAMESPACE": "use init(namespace=...)",
     "RAY_OVERRIDE_RESOURCES": "use init(resources=...)",
+    "RAY_PROFILING": "`timeline()` has tasks and actor calls without it, and never has a program's own spans",
     "RAY_REDIS_ADDRESS": "heads keep the cluster's state themselves, with `ftray start --heads`",
     "RAY_RUNTIME_ENV": "use init(runtime_env=...)",
     "RAY_RUNTIME_ENV_HOOK": "use init(runtime_env=...)",

@@ -94,6 +94,7 @@ def test_fields_of_ray_that_are_not_there_are_named(field: str) -> None:
     with pytest.raises(RuntimeEnvSetupError, match=f"'{field}' is not available in this version") as caught:
         RuntimeEnv.of({field: ["x"]})
     assert "env_vars" in str(caught.value)
+    assert ("install the dependencies" in str(caught.value)) == (field in ("conda", "container", "image_uri"))
 
 
 def test_it_is_no_environment_at_all() -> None:
