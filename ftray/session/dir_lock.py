@@ -246,6 +246,18 @@ def start_ticks(pid: int) -> int:
     return 0 if not fields or fields[0] in "ZX" else int(fields[19])
 
 
+def has_exited(pid: int, ticks: int) -> bool:
+    """Whether the process that started at `ticks` has released its ports and locks.
+
+    A process shows as a zombie once its first thread has ended, but its descriptors stay open until the last one has.
+    """
+    fields = stat_fields(f"/proc/{pid}/stat")
+    if not fields or int(fields[19]) != ticks:
+        return True
+    thread_count = int(fields[17])
+    return fields[0] in "ZX" and thread_count <= 1
+
+
 def lives(process: dict[str, Any]) -> bool:
     """Whether this same process still runs here. Also compares start times, since pids are reused."""
     pid = process.get("pid")

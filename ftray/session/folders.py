@@ -180,7 +180,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
     # If it is HERE, it has had this pid throughout.
     if not dir_lock.signal_if(pid, signum, lambda: state_of(session["session_dir"]) is State.HERE):
         raise ProcessLookupError(f"process {pid} is no longer the node")
-    return lambda: dir_lock.start_ticks(pid) != ticks
+    return lambda: dir_lock.has_exited(pid, ticks)
 
 
 def clean_session(session_dir: str) -> None:

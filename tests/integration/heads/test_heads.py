@@ -25,7 +25,7 @@ from ftray.cli import main
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.session.folders import read_session
+from ftray.session.folders import read_session, send_signal
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -446,7 +446,8 @@ def test_heads_are_started_and_stopped_by_command() -> None:
             assert [sorted(each["address"].split(",")) for each in started] == [sorted(listed.split(","))] * 3
             rows = end(begin("heads", "list"))["heads"]
             assert sorted(row["role"] for row in rows) == ["follower", "follower", "leader"]
-            os.kill(started[0]["pid"], signal.SIGKILL)
+            has_exited = send_signal(read_session(started[0]["session_dir"]), signal.SIGKILL)
+            wait_until(has_exited, what="the killed head's exit, which frees its port")
             again = end(start(ports[0]))
             assert again["cluster_id"] == started[0]["cluster_id"]
             replicas = {row["replica"] for row in rows}

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from support.processes import wait_until
 
 from ftray.session import dir_lock
 from ftray.session.dir_lock import State, state_of
@@ -173,3 +174,19 @@ def test_what_cleans_up_old_files_spares_folders_that_are_held(tmp_path: Path) -
         dir_lock.release(each)
     subprocess.run([tool, "--clean", str(rules)], check=True)
     assert not os.listdir(tmp_path / "root")
+
+
+def test_a_zombie_has_not_exited_while_another_of_its_threads_runs():
+    program = """
+import ctypes, sys, threading
+threading.Thread(target=sys.stdin.read).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as process:
+        path = f"/proc/{process.pid}/stat"
+        ticks = int(dir_lock.stat_fields(path)[19])
+        wait_until(lambda: dir_lock.stat_fields(path)[0] == "Z")
+        assert not dir_lock.has_exited(process.pid, ticks)
+        process.kill()
+        wait_until(lambda: dir_lock.has_exited(process.pid, ticks))
+    assert dir_lock.has_exited(process.pid, ticks)
