@@ -25,6 +25,7 @@ PICKLED_AS = {
     "ftray.worker.execution.gpus": "ftray.worker.gpus",
     "ftray.checkpoints.api.functions": "ftray.api.checkpointing",
     "ftray.checkpoints.api.evidence": "ftray.api.checkpoint_evidence",
+    "ftray.util.dask.callbacks": "ftray.util.dask.progress",
 }
 """The name in pickles, by the module that has the code."""
 

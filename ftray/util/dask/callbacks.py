@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Self
 from dask.callbacks import Callback
 
 from ftray.api.objects import put
+from ftray.serialization.pickled_names import stable_name
 from ftray.util.dask.graph import Key, Node
 from ftray.worker.objects.refs import ObjectRef
 
@@ -69,6 +70,7 @@ class RayDaskCallback(Callback):  # type: ignore[misc]
         self.ray_active.remove(self)
 
 
+@stable_name
 class ProgressBarCallback(RayDaskCallback):
     """`with ProgressBarCallback(): x.compute()` shows the number of finished tasks on one updating line.
 

@@ -1,4 +1,4 @@
-"""The module under which pickles of earlier releases name `ProgressBarCallback`."""
+"""The module under which pickles name `ProgressBarCallback`."""
 from __future__ import annotations
 
 from ftray.util.dask.callbacks import ProgressBarCallback
