@@ -105,6 +105,11 @@ def test_private_names_describe_the_session(tmp_path: Path) -> None:
             assert worker_id in state.workers() and worker.global_worker.worker_id.hex() not in state.workers()
             assert get_actor(probe._ray_actor_id.hex()).get("state") == "ALIVE"
             assert [(job["DriverPid"], job["IsDead"]) for job in state.jobs()] == [(os.getpid(), False)]
+            from ray.experimental.state.common import ListApiOptions, StateResource
+            client = ray.util.state.StateApiClient()
+            (row,) = client.list(StateResource.ACTORS, ListApiOptions(filters=[("state", "=", "ALIVE")]))
+            assert client.get(StateResource.ACTORS, row.actor_id).class_name == "Probe"
+            assert session.ray_version == ray._version.version == ray.__version__
             assert state.node_ids() == [state.current_node_id()]
             small = ray.put(1)
             large = ray.put(bytes(3_000_000))
