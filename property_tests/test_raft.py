@@ -114,7 +114,7 @@ def check_writes(world: World, host: Host, clients: list[Client]) -> None:
             assert world.has(host, key), f"the acknowledged write {key!r} is lost at {host.endpoint}"
 
 
-@pytest.mark.parametrize("heads", [3, pytest.param(5, marks=pytest.mark.slow), 2])
+@pytest.mark.parametrize("heads", [3, pytest.param(5, marks=[pytest.mark.slow, pytest.mark.long]), 2])
 def test_random_schedules(heads: int) -> None:
     acknowledged = 0
     for seed in range(SEEDS if heads == 3 else SEEDS // 2):

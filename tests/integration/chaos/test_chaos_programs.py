@@ -65,6 +65,7 @@ def test_its_correction_holds_as_a_module_with_arguments(tmp_path: Path) -> None
     assert run.command.endswith("-m job --seed 1 --duration 1 -- --durable")
 
 
+@pytest.mark.long
 def test_a_repeated_append_is_found_in_a_compared_file(tmp_path: Path) -> None:
     program = """
 import ray

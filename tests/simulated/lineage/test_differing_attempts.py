@@ -16,6 +16,8 @@ from ftray.util.state import list_cluster_events
 from ftray.wire.messages import CancelTask
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 LARGE = 120_000
 LIMIT_S = 60
 SPOT = {"resources": {"spot": 0.01}, "num_cpus": 0}

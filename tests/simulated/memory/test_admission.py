@@ -14,6 +14,8 @@ from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.worker.runtime import context
 
+pytestmark = pytest.mark.heavy
+
 MIB = 1 << 20
 LIMITED = {"memory_monitor_period_ms": 250, "memory_limit_bytes": 2_000 * MIB}
 

@@ -17,6 +17,8 @@ from ftray.scheduling.device_holders import STAGE_MS
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+pytestmark = pytest.mark.heavy
+
 ENDS = (
     "return", "stay idle", "own", "capture", "time out", "cancel", "lose the owner", "lose the group", "kill",
     "restart",

@@ -17,6 +17,8 @@ from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 COUNT = 40
 BAD = 20
 STUCK_S = 4.0

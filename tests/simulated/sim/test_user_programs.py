@@ -172,7 +172,7 @@ def test_a_torn_file_is_found_between_its_writes() -> None:
 
 
 @slow
-@pytest.mark.parametrize("faults", [None, "all"])
+@pytest.mark.parametrize("faults", [None, pytest.param("all", marks=pytest.mark.long)])
 def test_a_correct_program_with_timings_order_and_tight_limits_raises_no_alarm(faults: str | None) -> None:
     path = script("""
         import fcntl, random, sqlite3
@@ -451,6 +451,7 @@ def test_two_nodes_are_not_lost_together() -> None:
 
 
 @slow
+@pytest.mark.long
 def test_without_shrinking_no_single_fault_is_blamed() -> None:
     path = script("""
         import uuid

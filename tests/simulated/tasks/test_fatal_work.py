@@ -12,6 +12,8 @@ import ftray
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, WorkerCrashedError
 from ftray.wire.domains import MARKET_LABEL, SPOT
 
+pytestmark = pytest.mark.heavy
+
 FATAL = "appears to kill the node that runs it"
 THREE_LOSSES = {"fatal_node_losses": 3}
 """Settings for tests that do not depend on the default of five. Each node that starts costs CPU time."""
