@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from ftray.chaos.programs import accounts, billing, drills, shuffles
+from ftray.chaos.programs import accounts, billing, drills, shuffles, surveys
 
 IMPORTS = """\
 import asyncio  #? async
@@ -24,9 +24,11 @@ import ftray
 from ftray import system  #? system
 from ftray.chaos.programs import Probe, Reporter
 from ftray.util import DurableDict  #? billing
+from ftray.util import FtrayExecutor  #? surveys
 from ftray.util import get_placement_group  #? own_group
 from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
+from ftray.util.multiprocessing import Pool  #? surveys
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
 from ftray.worker.core import get_core  #? drills
@@ -164,6 +166,7 @@ def pass_box(step, box, padding=0):
     "drills": drills.SOURCE,
     "billing": billing.SOURCE,
     "shuffles": shuffles.SOURCE,
+    "surveys": surveys.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import NamedTuple, assert_never
 
-from ftray.chaos.programs import accounts, billing, drills, library, shuffles
+from ftray.chaos.programs import accounts, billing, drills, library, shuffles, surveys
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.ledger import is_reading
@@ -52,7 +52,7 @@ def render(program: Program) -> str:
     for step in filter(is_reading, program.steps):
         text = balances_text(accounts.expected_balances(program, step)) if isinstance(step, s.Audit) else "a statement"
         allowed.append(f"    {step.id}: {[text]},")
-    allowed += [f"    {x.id}: {['history']}," for x in program.steps if isinstance(x, s.Drill | s.Shuffle)]
+    allowed += [f"    {x.id}: {['history']}," for x in program.steps if isinstance(x, s.Drill | s.Shuffle | s.Survey)]
     cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
     config = {"inline_bytes_max": shape.inline_bytes}
     if shape.lineage_bytes:
@@ -163,6 +163,9 @@ class _Renderer:
             case s.Billing():
                 self._features.update(("billing", "system"))
                 yield billing.line_of(step)
+            case s.Survey():
+                self._features.update(("surveys", "sleep"))
+                yield surveys.line_of(step)
             case s.Shuffle():
                 self._features.update(("shuffles", "sleep"))
                 yield shuffles.line_of(step, self._program.shape)

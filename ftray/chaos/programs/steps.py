@@ -455,6 +455,24 @@ class Shuffle(_Step, frozen=True):
     """A task submits all mappers and reducers, so a successor may own their results."""
 
 
+PoolInterface = Literal["imap", "imap_unordered", "apply", "apply_async", "executor"]
+
+
+class Survey(_Step, frozen=True):
+    """A pool or an executor runs `count` short calls (`surveys.py`)."""
+
+    count: int = 2
+    odd: int = 0
+    """The one call to which `padding`, `sleep_ms` and `raises` apply."""
+    padding: int = 0
+    sleep_ms: int = 0
+    raises: bool = False
+    interface: PoolInterface = "imap"
+    workers: int = 1
+    prepares: bool = False
+    """The workers have a slow initializer."""
+
+
 Drill = Payroll | Backlog | Billing
 
 
@@ -487,6 +505,7 @@ Step = (
     | Audit
     | Drill
     | Shuffle
+    | Survey
 )
 
 

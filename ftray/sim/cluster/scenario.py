@@ -33,6 +33,7 @@ from ftray.chaos.programs.billing import with_billing
 from ftray.chaos.programs.drills import with_drill
 from ftray.chaos.programs.shuffles import with_shuffle
 from ftray.chaos.programs.steps import Actor, Call
+from ftray.chaos.programs.surveys import with_survey
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
 from ftray.sim.cluster.settings import draw_inline_bytes, draw_settings
@@ -54,7 +55,7 @@ SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
-    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3,
+    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3, "survey": 0.12,
 }  # fmt: skip
 """The share of swarm seeds that have each variation."""
 Variations = dict[str, random.Random]
@@ -151,6 +152,9 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if shuffle := varied.get("shuffle"):
         program = with_shuffle(shuffle, program)
         faults = fault_drawing.add_faults_at_shuffle(shuffle, program, faults, choices.groups)
+    if survey := varied.get("survey"):
+        program = with_survey(survey, program)
+        faults = fault_drawing.add_faults_at_survey(survey, program, faults, choices.groups)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
 
 

@@ -18,7 +18,14 @@ from msgspec import Struct
 from ftray.api.actor import ActorClass, ActorHandle, kill
 from ftray.api.entry import get_core
 from ftray.api.objects import put
-from ftray.exceptions import ActorDiedError, ActorUnavailableError, FtrayError, GetTimeoutError, SerializationError
+from ftray.exceptions import (
+    ActorDiedError,
+    ActorUnavailableError,
+    FtrayError,
+    GetTimeoutError,
+    ObjectLostError,
+    SerializationError,
+)
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.serialization.codec import deserialize, serialize
 from ftray.util.call_engine import CallEngine, is_plain_function
@@ -59,6 +66,8 @@ if TYPE_CHECKING:
 
 DIRECT_S = 1.0
 """A direct call that takes longer than this becomes a normal job."""
+UNFINISHED = (GetTimeoutError, ActorDiedError, ActorUnavailableError, ObjectLostError)
+"""The errors after which a direct call goes on as a normal job."""
 SERIAL_OPTIONS = frozenset((
     "num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector", "scheduling_strategy",
     "runtime_env",
@@ -156,7 +165,7 @@ class Engine(CallEngine[Effect]):
         except BaseException:  # The call continues, and its result is dropped.
             self._watch(run, reply)
             raise
-        if not took_us and isinstance(value, GetTimeoutError | ActorDiedError | ActorUnavailableError):
+        if not took_us and isinstance(value, UNFINISHED):
             batch.job = result = job()
             if (broken := self.scheduler.broken) is not None:  # terminated before this job existed
                 result.abort(broken)
@@ -378,6 +387,11 @@ class Engine(CallEngine[Effect]):
     def _on_answer(self, run: Run, ok: bool, value: Any, took_us: float) -> None:
         if took_us:
             self.scheduler.measured(run, took_us)
+        elif not ok and isinstance(value, ObjectLostError) and run.batches[0].job is not None:
+            with self.lock:
+                self.scheduler.retry([run.batches[0]], value)
+            self.dispatch()
+            return
         self._complete(run.batches[0], ok, value)
 
     def _complete(self, batch: Batch, ok: bool, value: Any) -> None:

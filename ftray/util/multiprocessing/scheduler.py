@@ -14,8 +14,10 @@ Rules:
 - When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
   after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
   batch that kills workers.
-- A worker that fails to start is replaced, up to `STARTS_FAILED_MAX` times in a row. After that, or after an
-  initializer error, the scheduler is *broken*: all batches fail and no more are accepted.
+- A result that is lost with its node before it was fetched counts as a death of its batch (`retry`).
+- A worker that fails to start is replaced, up to `STARTS_FAILED_MAX` times in a row. Workers that were starting at the
+  same time count once, since one lost node ends them all. After that, or after an initializer error, the scheduler is
+  *broken*: all batches fail and no more are accepted.
 
 Rejected: round-robin assignment (a long batch blocks those behind it); always one batch in flight per worker (each
 short call then costs a round trip); a larger `chunksize` instead of bundles (its items fail together, share their
@@ -171,6 +173,8 @@ class PoolScheduler:
         self._runs_in_flight = 0
         self._started = 0
         self._starts_failed = 0
+        self._newest_at_failure = 0
+        """The number of the newest worker when a failed start was last counted."""
         self._submitted = 0
         for _ in range(size):
             self._start_worker()
@@ -375,14 +379,21 @@ class PoolScheduler:
         worker = self.workers.pop(number, None)
         if worker is None or worker.state == STOPPING:
             return
-        if worker.state == STARTING:
+        if worker.state == STARTING and number > self._newest_at_failure:
+            self._newest_at_failure = self._started
             self._starts_failed += 1
             if self._starts_failed > STARTS_FAILED_MAX:
                 self.on_broken(error)
                 return
         self._stop_worker(worker)
         self._runs_in_flight -= len(worker.runs)
-        batches = [batch for run in worker.runs for batch in run.batches]
+        self.retry([batch for run in worker.runs for batch in run.batches], error)
+
+    def retry(self, batches: list[Batch], error: BaseException) -> None:
+        """Requeues batches whose worker or result is lost, and blames the first. Starts a worker if one is missing."""
+        if self.broken is not None:
+            self._effects.extend(Fail(batch, self.broken) for batch in batches)
+            return
         for batch in batches:
             batch.solo = True
         if batches:

@@ -327,6 +327,30 @@ def test_without_a_worker_that_starts_everything_fails() -> None:
     assert scheduler.take_effects() == [Fail(late, DEATH)]
 
 
+def test_workers_that_die_together_while_they_start_count_as_one_failure() -> None:
+    scheduler = Scheduler(8)
+    for _ in range(STARTS_FAILED_MAX + 1):
+        assert scheduler.broken is None
+        for effect in scheduler.take_effects():
+            scheduler.died(effect.number, DEATH)
+    assert scheduler.broken is DEATH
+
+
+def test_a_lost_result_gets_a_worker_even_after_the_last_one_has_exited() -> None:
+    scheduler = scheduler_of(1)
+    lost = batch()
+    scheduler.submit([lost])
+    scheduler.close()
+    (run,) = scheduler.take_effects()
+    scheduler.finished(run)
+    assert scheduler.take_effects() == [StopWorker(1)]
+    scheduler.on_exited(1)
+    scheduler.retry([lost], DEATH)
+    assert scheduler.take_effects() == [StartWorker(2)]
+    scheduler.started(2)
+    assert [run.batches for run in scheduler.take_effects()] == [[lost]]
+
+
 def test_terminate_drops_what_runs_and_what_waits() -> None:
     scheduler = scheduler_of(1)
     running = batch(0)

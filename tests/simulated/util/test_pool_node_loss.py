@@ -1,0 +1,32 @@
+"""The loss of a node costs a pool no result, whatever its workers were doing."""
+
+from __future__ import annotations
+
+import pytest
+
+from ftray.chaos.faults import Fault, FaultKind
+from ftray.chaos.programs import Program, Shape
+from ftray.chaos.programs.steps import Survey
+from ftray.sim.cluster.runner import run_scenario
+from ftray.sim.cluster.scenario import Layout, Scenario
+
+pytestmark = pytest.mark.heavy
+
+LATENCY_MS = 5.0
+
+
+def run_with_node_loss(step, delay_ms):
+    fault = Fault(FaultKind.KILL_NODE, "run", step.id, delay_ms, duration_ms=100.0)
+    program = Program(Shape(nodes=1, driver_cpus=0, scarce=""), (step,))
+    return run_scenario(Scenario(seed=0, layout=Layout(latency_ms=LATENCY_MS), faults=(fault,), program=program))
+
+
+@pytest.mark.parametrize("interface", ["imap", "apply", "apply_async"])
+def test_a_batch_runs_again_if_its_result_is_lost_before_it_is_fetched(interface):
+    report = run_with_node_loss(Survey(1, odd=1, padding=500_000, interface=interface), LATENCY_MS)
+    assert report.ok, report.message
+
+
+def test_many_workers_that_die_together_in_their_initializers_are_replaced():
+    report = run_with_node_loss(Survey(1, workers=8, prepares=True), 100.0)
+    assert report.ok, report.message
