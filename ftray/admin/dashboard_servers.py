@@ -105,7 +105,7 @@ def _own_session() -> str:
         return ""
     address = str(session.address_info["address"])
     if address.startswith(("ftray://", "ftray+")):  # A client's session folder is on another machine.
-        return address.replace("ftray+http", "http")
+        return address
     return str(session.session_dir)
 
 
@@ -116,6 +116,7 @@ def _is_http(part: str) -> bool:
 
 
 def _url(part: str) -> str:
+    part = part.removeprefix("ftray+")  # A client reaches the same dashboard under that scheme.
     url, _, fragment = (part if "://" in part else f"http://{part}").partition("#")  # as copied from a browser
     url = (url.removesuffix("/login") if fragment else url).rstrip("/")
     try:

@@ -98,7 +98,7 @@ def started_by_cli(session: Mapping[str, Any]) -> bool:
 
 def is_url(address: str) -> bool:
     """Whether the address has the scheme of a dashboard. `admin/dashboard_client.py` finds its cluster."""
-    return address.strip().lower().startswith(("http://", "https://"))
+    return address.strip().lower().removeprefix("ftray+").startswith(("http://", "https://"))
 
 
 def names_heads(address: str) -> bool:

@@ -22,6 +22,7 @@ from ftray.jobs.output import choose_copies
 from ftray.jobs.requests import environment_of, parse_request
 from ftray.jobs.supervisor import was_killed
 from ftray.raylet.admin.job_log_files import JobLogFiles
+from ftray.session.addresses import is_url
 
 
 @pytest.mark.parametrize(
@@ -145,6 +146,12 @@ def test_the_client_follows_loopback_urls_only_without_a_tunnel() -> None:
 def test_a_bad_address_is_explained(address: str) -> None:
     with pytest.raises(ValueError, match="is not a dashboard's address"):
         find_servers(address)
+
+
+def test_commands_accept_the_address_at_which_a_client_reaches_a_dashboard(tmp_path) -> None:
+    address = "ftray+https://127.0.0.1:1/cluster"
+    assert is_url(address)
+    assert [server.url for server in find_servers(address, str(tmp_path))] == ["https://127.0.0.1:1/cluster"]
 
 
 def test_entrypoints_keep_their_words() -> None:
