@@ -360,7 +360,13 @@ def _check_green_threads() -> None:
 
 def has_lost_session() -> bool:
     """Whether the last session has lost its node or cluster. No local session may then start in its place unasked."""
-    return bool(_lost_reason) or (_session is not None and _session._ftray_core.runtime.closed)
+    return bool(_lost_reason) or (_current_core() is not None and not is_initialized())
+
+
+def _current_core() -> Core | None:
+    """This process's core, without the cost of importing the runtime."""
+    core_module = sys.modules.get("ftray.worker.core")
+    return None if core_module is None else core_module.core_or_none()
 
 
 def _clear_lost_session() -> None:
@@ -734,8 +740,7 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
 def is_initialized() -> bool:
     """Whether a session is running in this process. Always true in a task or actor, and false in a driver that has lost
     its node or its cluster."""
-    core_module = sys.modules.get("ftray.worker.core")
-    core = None if core_module is None else core_module.core_or_none()
+    core = _current_core()
     return core is not None and not (core.runtime.is_driver and core.runtime.closed)
 
 

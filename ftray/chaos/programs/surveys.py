@@ -104,6 +104,8 @@ def _errors(faults: FaultSummary) -> set[str]:
     errors: set[str] = set()
     if faults.total > RETRIES:
         errors.update((e.ACTOR_DIED, "CallCrashedError"))
+    if faults.driver_lost:
+        errors.update(("BrokenPoolError", "BrokenFtrayExecutor"))
     if faults.disk_full:
         errors.update(e.NO_ROOM)
     return errors
