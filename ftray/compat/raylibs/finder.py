@@ -52,6 +52,7 @@ ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_a
 ADAPTATIONS = {
     "ray.data._internal.execution.interfaces.physical_operator": ("handles:cancel_without_actor_ids",),
     "ray.data._internal.execution.operators.actor_pool_map_operator": ("handles:retire_released_actors",),
+    "ray.util.collective.collective": ("collective:watch_declared_members",),
     "ray.serve.scripts": ("serve.commands:import_from_here",),
     "ray.serve._private.common": ("serve.proxies:use_kept_handles",),
     "ray.serve._private.replica": ("serve.proxies:keep_pushed_handles", "serve.replica_grpc:guard_direct_uses"),

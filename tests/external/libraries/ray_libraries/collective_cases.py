@@ -69,5 +69,14 @@ def case_killed_member(cluster, folder):
             ray.get(waiting, timeout=WAIT_S)
 
 
+def case_killed_before_its_first_operation(cluster, folder):
+    survivor, victim = Member.remote(), Member.remote()
+    collective.create_collective_group([survivor, victim], 2, [0, 1], backend="gloo", group_name="unformed")
+    waiting = survivor.total.remote(1, "unformed")
+    ray.kill(victim)
+    with pytest.raises(RuntimeError, match="its rank 1 .* is dead"):
+        ray.get(waiting, timeout=WAIT_S)
+
+
 if __name__ == "__main__":
     main(globals())
