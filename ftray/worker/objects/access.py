@@ -201,7 +201,8 @@ class ObjectAccess(StoreClient):
         """
         stored: set[bytes] = set()
         for object_id in self.runtime.table.owner_died(owner):
-            entry = self.runtime.entries[object_id]
+            if (entry := self.runtime.entries.get(object_id)) is None:
+                continue  # Its last holder was a task that has failed with an earlier object of this list.
             if entry.state is IN_STORE and entry.value.value_id(object_id) not in self.pins:
                 self.runtime.states.mark_lost(object_id, entry)
                 stored.add(object_id)
