@@ -230,10 +230,10 @@ class Core:
             or objects.sites
             or objects.irreplaceable
             or self._freed_callbacks
-            or not ids.isdisjoint(self.escapes.recorded.keys())
-            or not ids.isdisjoint(self.reconstruction.moved)
-            or not ids.isdisjoint(self.actors.handles)
-            or not ids.isdisjoint(objects.cache.watched.keys())
+            or (self.escapes.recorded and not ids.isdisjoint(self.escapes.recorded.keys()))
+            or (self.reconstruction.moved and not ids.isdisjoint(self.reconstruction.moved))
+            or (self.actors.handles and not ids.isdisjoint(self.actors.handles))
+            or (objects.cache.watched and not ids.isdisjoint(objects.cache.watched.keys()))
         ):
             for object_id, entry in entries.items():
                 self._on_freed(object_id, entry)
