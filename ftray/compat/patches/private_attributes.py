@@ -43,7 +43,14 @@ def add_to_actor_classes(module: Any) -> None:
 
 def add_to_functions(module: Any) -> None:
     module.RemoteFunction._default_options = property(lambda remote: dict(remote._options))
-    module.RemoteFunction._function_name = property(lambda remote: f"{remote.__module__}.{remote.__name__}")
+    module.RemoteFunction._function_name = _FunctionName()
+
+
+class _FunctionName:
+    """Not a property, because projects also assign this attribute."""
+
+    def __get__(self, remote: Any, owner: type | None = None) -> Any:
+        return self if remote is None else f"{remote.__module__}.{remote.__name__}"
 
 
 def add_to_context(module: Any) -> None:

@@ -91,7 +91,10 @@ def test_private_names_describe_the_session(tmp_path: Path) -> None:
                     return own.core_worker.current_actor_is_asyncio(), own.gcs_client.address, own.worker_id.hex()
 
         assert Probe._default_options == ray.remote(num_cpus=0.5)(lambda: 0)._default_options == {"num_cpus": 0.5}
-        assert ray.remote(os.path.join)._function_name == "posixpath.join"
+        join = ray.remote(os.path.join)
+        assert join._function_name == "posixpath.join"
+        join._function_name = "renamed"
+        assert join._function_name == "renamed"
         assert async_compat.has_async_methods(Probe.__ray_actor_class__) and not async_compat.has_async_methods(dict)
         assert worker.RemoteFunctionNoArgs[int] != worker.RemoteFunction1[int, str]
         assert ray.experimental.internal_kv.global_gcs_client is None
