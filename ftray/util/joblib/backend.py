@@ -4,8 +4,8 @@ Role: shell between joblib's backend interface and ftray. joblib sizes batches b
 next batch when one finishes. Here each batch becomes a task, whose future notifies joblib.
 
 Large numpy arguments are stored once per `Parallel` call, however many batches use them, and are read without a copy.
-As with joblib's process backend, they are read-only in the calls, and an array that is modified between two calls is
-not stored again. `max_nbytes=None` turns this off, as it does there.
+As with joblib's process backend, they are read-only in the calls, and an array that is modified while the
+`Parallel` call runs is not stored again. `max_nbytes=None` turns this off, as it does there.
 
 Inside a batch, nested `Parallel` calls use threads, and deeper ones run serially: joblib's rule for process backends.
 
@@ -193,6 +193,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
     def start_call(self) -> None:
         self._batches = _Batches()
+        self._shared = _Shared()  # In a `with Parallel()` block, the program may have changed arrays in place.
         # A program may change its globals between the results of a generator. Checkpoints are named by the arguments.
         if not self.parallel.return_generator and get_core().checkpoints is None:
             self._function = LastFunction()

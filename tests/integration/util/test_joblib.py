@@ -254,3 +254,11 @@ def test_a_function_of_the_main_program_keeps_its_globals_as_with_a_pickle_for_e
         assert parallel(note(x) for x in range(6)) == [(2, False)] * 6
         program["factor"] = 3
         assert parallel(note(x) for x in (0, program["seen"])) == [(3, False), (3, True)]
+
+
+def test_each_loop_of_a_block_sees_an_array_that_was_changed_in_place() -> None:
+    weights = np.zeros(200_000)
+    with Parallel(2, backend="ftray") as parallel:
+        for step in range(3):
+            assert parallel([delayed(np.max)(weights)]) == [step]
+            weights += 1
