@@ -208,6 +208,11 @@ class PoolWorker:
             else:
                 with SeparateCalls(items) as calls:
                     result = list(map(function, calls)) if kind == MAP else [function(*args) for args in calls]
+            if kind == MAP and len(result) < len(items):  # `map` has taken the exception for the end of its items.
+                raise RuntimeError(
+                    "the function raised StopIteration in a worker of the pool, which would have dropped results: "
+                    "give `next` a default, or raise another exception"
+                )
             return True, result
         except ActorExit:
             raise

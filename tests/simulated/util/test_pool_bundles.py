@@ -140,3 +140,12 @@ def test_an_input_may_wait_for_each_result(cluster):
         for number in range(50):
             assert results.next(TIMEOUT_S) == number
             received.release()
+
+
+@pytest.mark.parametrize("chunksize", [1, 3])
+@simulated(nodes=0, preemption=0.0)
+def test_stop_iteration_in_the_function_is_an_error_and_drops_no_result(cluster, chunksize):
+    with Pool(1) as pool:
+        for apply in (pool.map, pool.imap):
+            with pytest.raises(RuntimeError, match="raised StopIteration"):
+                list(apply(lambda row: next(iter(row)), [[0], [], [2]], chunksize))
