@@ -35,6 +35,7 @@ _SWITCHES = (
     "follow_redefinitions",
     "hint_at_kept_results",
     "hint_at_wasted_time",
+    "open_queue_channels",
     "owner_fate_sharing",
     "pace_blocked_workers",
     "pack_returns",
@@ -266,6 +267,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """How long a client may be out of reach before its job ends. A client's own value replaces the cluster's."""
     client_memory_bytes_max: int = 2 << 30
     """A client's session ends if its proxy needs more memory than this. One value may have half of it."""
+    open_queue_channels: int = 1
+    """0: each `put` and `get` of a `Queue` is an actor call, also for small items on the queue's own node."""
 
     @property
     def node_timeout_max_ms(self) -> int:

@@ -1,16 +1,14 @@
 """`Queue`: a first-in, first-out queue in an actor, for producers and consumers anywhere in the cluster.
 
 Role: shell on the public API: an asyncio actor that holds the items and the waiters, and a handle that can be passed to
-tasks and actors.
+tasks and actors. A busy handle on the actor's node sends small items through `queue_channel.py`.
 
 Rules:
-- An item is in exactly one place: the queue, or the reply to one `get`. A waiting getter receives the item directly.
-  Its timeout runs on the same thread in the actor, so it cannot race with an item.
+- A caller's timeout runs on the actor's one thread, so it cannot race with an item.
 - A blocked call is a coroutine, so it uses no thread and blocks no other call.
 - A caller that stops waiting (Ctrl-C, a cancelled coroutine) withdraws its `get` (`_QueueActor.give_back`). Its next
   `get` waits for that, and so does not overtake the item. A getter whose channel has closed gets no item.
-- Replies are plain values, because exceptions cost more to send: `(item,)` or True on success, None for empty or full,
-  False after shutdown.
+- Replies are the plain answers of `queue_items.py`, because exceptions cost more to send.
 
 Rejected: `asyncio.Queue` with `asyncio.wait_for` (on some versions, a cancellation that races an item loses it).
 """
@@ -18,9 +16,9 @@ Rejected: `asyncio.Queue` with `asyncio.wait_for` (on some versions, a cancellat
 from __future__ import annotations
 
 import queue
-from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ftray.api.actor import ActorClass, exit_actor, kill
@@ -30,6 +28,8 @@ from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
 from ftray.exceptions import ActorDiedError, FtrayError
 from ftray.ids import TASK_ID_BYTES
+from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
+from ftray.util.queue_items import Answer, QueueItems
 from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.refs import ObjectRef, unreported
 from ftray.worker.runtime.context import current_task
@@ -60,6 +60,7 @@ class Queue:
 
     durable = False
     _giving_back: tuple[ObjectRef[Any], ...] = ()
+    _channel: HandleEnd | None = None
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None, *, durable: bool = False) -> None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, int):
@@ -82,18 +83,20 @@ class Queue:
             self.durable = False
             options = {"max_concurrency": WAITERS_MAX, **options, "durable": False}
             self.actor = ActorClass(_QueueActor, options).remote(maxsize)
-        self._lift_limit()
+        self._attach()
 
-    def _lift_limit(self) -> None:
+    def _attach(self) -> None:
         self.actor._ftray_calls.inflight_max = WAITERS_MAX
+        if not self.durable:
+            self._channel = HandleEnd(self.actor)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in self.__dict__.items() if name != "_giving_back"}
+        return {name: value for name, value in self.__dict__.items() if name not in ("_giving_back", "_channel")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
         if self.actor is not None:
-            self._lift_limit()
+            self._attach()
 
     def _calls(self) -> Any:
         if self.actor is None:
@@ -131,8 +134,11 @@ class Queue:
         have been added.
         """
         check_timeout(timeout if block else None)
-        ref = self._calls().put.remote(item, timeout if block else 0.0)
-        _stored(self._wait(ref, "withdraw"))
+        timeout = timeout if block else 0.0
+        answer = self._try_channel(PUT, item, timeout)
+        if answer is USE_CALL:
+            answer = self._wait(self._calls().put.remote(item, timeout), "withdraw")
+        _stored(answer)
 
     async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
         """Like `put`, without blocking the event loop."""
@@ -163,9 +169,13 @@ class Queue:
         Raises Empty, ValueError for a negative timeout.
         """
         check_timeout(timeout if block else None)
-        self._wait_for_give_backs()
-        ref = self._calls().get.remote(timeout if block else 0.0)
-        return _item(self._wait(ref, "give_back"))
+        timeout = timeout if block else 0.0
+        if self._giving_back:
+            self._wait_for_give_backs()
+        answer = self._try_channel(GET, None, timeout)
+        if answer is USE_CALL:
+            answer = self._wait(self._calls().get.remote(timeout), "give_back")
+        return _item(answer)
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
         """Like `get`, without blocking the event loop. Cancelling the coroutine loses no item."""
@@ -195,6 +205,18 @@ class Queue:
         return items
 
     # --- waiting, and giving up ---------------------------------------------------------------------------------------
+
+    def _try_channel(self, kind: int, item: Any, timeout: float | None) -> Any:
+        channel = self._channel
+        if channel is None or channel.actor is not self.actor:
+            return USE_CALL
+        try:
+            return channel.request(kind, item, timeout)
+        except BaseException:
+            if channel.has_undone:
+                channel.has_undone = False
+                self._giving_back += (unreported(channel.actor.read_channels.remote()),)
+            raise
 
     def _wait(self, ref: ObjectRef[Any], take_back: str) -> Any:
         try:
@@ -249,6 +271,7 @@ class Queue:
         """
         check_timeout(grace_period_s)
         actor, self.actor = self.actor, None
+        self._channel = None
         if actor is None:
             return
         if not force:
@@ -288,147 +311,110 @@ def _shut_down() -> ActorDiedError:
 
 
 class _QueueActor:
-    """Holds the items and waiters. All methods run in one event loop, and are atomic between `await`s."""
+    """Serves a `QueueItems`. All methods run in one event loop, and are atomic between `await`s."""
 
     def __init__(self, maxsize: int) -> None:
         import asyncio
 
         self._loop = asyncio.get_running_loop()
         self._sleep = asyncio.sleep
-        self._maxsize = maxsize
-        self._items: deque[Any] = deque()
-        self._getters: dict[str, tuple[Any, Any]] = {}
-        """Blocked getters: call id -> (reply future, channel). Local mode has no channels."""
-        self._putters: dict[str, tuple[Any, Any]] = {}
-        """Blocked putters: call id -> (reply future, item)."""
-        self._stopped = False
+        self._queue = QueueItems(maxsize)
+        self._channels = ActorEnds(self._loop, self._queue)
+        self._blocked_calls = 0
 
     def qsize(self) -> int:
-        return len(self._items)
-
-    def _room(self) -> int:
-        return self._maxsize - len(self._items) if self._maxsize > 0 else 1 << 60
-
-    def _add(self, item: Any) -> None:
-        """Gives an item to the first blocked getter, or appends it."""
-        if not self._hand_over(item):
-            self._items.append(item)
-
-    def _hand_over(self, item: Any) -> bool:
-        getters = self._getters
-        while getters:
-            future, link = getters.pop(next(iter(getters)))
-            if link is not None and link.closed:
-                _expire(future)
-            elif not future.done():
-                future.set_result((item,))
-                return True
-        return False
-
-    def _fill(self) -> None:
-        """Moves the items of blocked putters into free slots."""
-        while self._putters and self._room() > 0:
-            future, item = self._putters.pop(next(iter(self._putters)))
-            if not future.done():
-                future.set_result(True)
-                self._items.append(item)
-
-    def _expiring(self, timeout: float | None) -> Any:
-        """Returns a reply future that resolves to None on timeout."""
-        future = self._loop.create_future()
-        if timeout is not None:
-            timer = self._loop.call_later(timeout, _expire, future)
-            future.add_done_callback(lambda _: timer.cancel())
-        return future
+        return len(self._queue.items)
 
     async def put(self, item: Any, timeout: float | None) -> bool | None:
-        if self._stopped:
+        queue = self._queue
+        if queue.is_stopped:
             return False
-        if self._room() > 0:
-            self._add(item)
+        if queue.room() > 0:
+            queue.add(item)
             return True
         if timeout == 0:
             return None
-        future = self._expiring(timeout)
-        call = get_runtime_context().get_task_id() or ""
-        self._putters[call] = (future, item)
-        try:
-            done: bool | None = await future
-            return done
-        finally:
-            self._putters.pop(call, None)
+        done: bool | None = await self._block(partial(queue.add_putter, item=item), timeout, None)
+        return done
 
     async def get(self, timeout: float | None) -> Any:
-        if self._items:
-            item = self._items.popleft()
-            self._fill()
-            return (item,)
-        if self._stopped:
+        queue = self._queue
+        if queue.items:
+            return (queue.take(),)
+        if queue.is_stopped:
             return False
         if timeout == 0:
             return None
-        future = self._expiring(timeout)
+        return await self._block(queue.add_getter, timeout, getattr(current_task.get(), "link", None))
+
+    async def _block(self, add: Callable[[str, Answer], None], timeout: float | None, link: Any) -> Any:
+        """Waits for the answer to this call. It takes none once `link`, if given, has closed."""
         call = get_runtime_context().get_task_id() or ""
-        self._getters[call] = future, getattr(current_task.get(), "link", None)
+        future = self._loop.create_future()
+        add(call, partial(_resolve, future, link))
+        timer = None if timeout is None else self._loop.call_later(timeout, self._queue.withdraw, call)
+        self._blocked_calls += 1
         try:
             return await future
         except BaseException:
-            if future.done() and not future.cancelled() and future.result():
-                self._put_first(future.result()[0])  # cancelled after receiving the item
+            if future.done() and not future.cancelled() and type(future.result()) is tuple:
+                self._queue.give_back(future.result()[0])  # cancelled after receiving the item
+            self._queue.withdraw(call)
             raise
         finally:
-            self._getters.pop(call, None)
-
-    def _put_first(self, item: Any) -> None:
-        if not self._hand_over(item):
-            self._items.appendleft(item)
+            self._blocked_calls -= 1
+            if timer is not None:
+                timer.cancel()
 
     async def give_back(self, call: str, refs: list[Any]) -> None:
         """Withdraws a `get`, and puts back any item that it received."""
-        waiting = self._getters.pop(call, None)
-        if waiting is not None:
-            _expire(waiting[0])
-            return
-        answer = await refs[0]
-        if answer:
-            self._put_first(answer[0])
+        if not self._queue.withdraw(call) and (answer := await refs[0]):
+            self._queue.give_back(answer[0])
 
     async def withdraw(self, call: str, refs: list[Any]) -> None:
         """Withdraws a blocked `put`."""
-        waiting = self._putters.pop(call, None)
-        if waiting is not None:
-            _expire(waiting[0])
+        self._queue.withdraw(call)
 
     def put_batch(self, items: list[Any]) -> bool | tuple[int]:
-        if self._stopped:
+        if self._queue.is_stopped:
             return False
-        room = self._room()
+        room = self._queue.room()
         if len(items) > room:
             return (max(0, room),)
         for item in items:
-            self._add(item)
+            self._queue.add(item)
         return True
 
     def get_batch(self, count: int) -> Any:
-        if self._stopped:
+        if self._queue.is_stopped:
             return False
-        if count > len(self._items):
-            return (len(self._items),)
-        taken = [self._items.popleft() for _ in range(count)]
-        self._fill()
-        return taken
+        if count > len(self._queue.items):
+            return (len(self._queue.items),)
+        return [self._queue.take() for _ in range(count)]
+
+    def open_channel(self, path: str) -> bool:
+        """Connects to a handle, unless this actor could restart. A detached one does so after a drain."""
+        core = get_core()
+        creation = core.execution and core.execution.state.creation
+        if not creation or creation.max_restarts or core.runtime.detached:
+            return False
+        return self._channels.open(path)
+
+    def read_channels(self) -> None:
+        """Returns once an interrupted request of the caller has been undone."""
+        self._channels.read()
 
     async def stop(self) -> None:
-        self._stopped = True
-        waiting = [future for future, _ in (*self._getters.values(), *self._putters.values())]
-        for future in waiting:
-            if not future.done():
-                future.set_result(False)
-        while self._getters or self._putters:  # let those calls reply before the actor exits
+        self._queue.stop()
+        while self._blocked_calls:  # let those calls reply before the actor exits
             await self._sleep(0)
         exit_actor()
 
 
-def _expire(future: Any) -> None:
-    if not future.done():
-        future.set_result(None)
+def _resolve(future: Any, link: Any, answer: Any) -> bool:
+    """The `Answer` of a blocked call."""
+    if future.done():
+        return False
+    is_taken = link is None or not link.closed
+    future.set_result(answer if is_taken else None)
+    return is_taken

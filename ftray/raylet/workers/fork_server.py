@@ -68,6 +68,7 @@ LATER = (
     "ftray.api.importing",
     "ftray.api.objects",
     "ftray.api.remote_function",
+    "ftray.api.actor",
     "ftray.api.context",
     "ftray.succession.worker.ownership_transfer",
     "ftray.durable.actor.startup",
