@@ -3,14 +3,15 @@
 Role: shell; runs in raylet threads, and in clients that write or read a file directly. A file holds only the object's
 bytes. The raylet keeps its length and checksum, so a misplaced file is detected too.
 
-Rules: the checksum is CRC-32, computed in chunks that fit the CPU cache. It misses one in four billion torn, swapped or
-flipped chunks, runs at 7 GB/s and releases the GIL. Space is reserved before the first write, so a full disk is
-reported at once and not lost in a late write-back. Nothing is synced, because the files do not outlive their node.
+Rules: the checksum is XXH3, computed in chunks that fit the CPU cache. Space is reserved before the first write, so a
+full disk is reported at once and not lost in a late write-back. Nothing is synced, because the files do not outlive
+their node.
 
-Rejected: BLAKE2 and SHA-256 (1.4 and 2 GB/s, slower than the page cache, and an attacker could change the memory too);
-Adler-32 (4 GB/s here, and weak); a header in the file (one more thing to be damaged); mapping files (a disk error would
-kill the reader with a signal, and bytes could be reread after the checksum); several objects per file (a file costs 50
-us, as much as copying the smallest object; many small returns of one task are one object, see `containers.py`).
+Rejected: CRC-32 (ten times slower with most builds of zlib); BLAKE2 and SHA-256 (slower than the page cache, and an
+attacker could change the memory too); a header in the file (one more thing to be damaged); mapping files (a disk
+error would kill the reader with a signal, and bytes could be reread after the checksum); several objects per file (a
+file costs 50 us, as much as copying the smallest object; many small returns of one task are one object, see
+`containers.py`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 from zlib import crc32
+
+from xxhash import xxh3_64
 
 from ftray import system
 
@@ -32,6 +35,34 @@ _LOST_ERRORS: Final = frozenset((errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errn
 """Read errors that a retry will not fix."""
 
 
+XXH3_MARK: Final = 1 << 62
+"""Set in each checksum that is not a CRC-32."""
+
+
+class Checksum:
+    """The checksum of a file, from its chunks. `is_crc` selects that of the previous release, whose drivers write and
+    read the files of a node of this release, and the other way round."""
+
+    def __init__(self, is_crc: bool = False) -> None:
+        self._xxh3 = None if is_crc else xxh3_64()
+        self._crc = 0
+
+    @classmethod
+    def like(cls, value: int) -> Checksum:
+        """A new checksum of the kind that has given this value."""
+        return cls(is_crc=value < XXH3_MARK)
+
+    def update(self, chunk: bytes | memoryview) -> None:
+        if self._xxh3 is None:
+            self._crc = crc32(chunk, self._crc)
+        else:
+            self._xxh3.update(chunk)
+
+    @property
+    def value(self) -> int:
+        return self._crc if self._xxh3 is None else XXH3_MARK | self._xxh3.intdigest() % XXH3_MARK
+
+
 class SpillDamagedError(Exception):
     """The file differs from the data written; the text says how."""
 
@@ -40,15 +71,19 @@ class SpillStoppedError(Exception):
     """The node is stopping."""
 
 
-def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
+def write_file(
+    path: str, parts: Sequence[bytes | memoryview], is_stopped: Callable[[], bool], is_crc: bool = False
+) -> int:
     """Writes the pieces to a new file and returns the checksum. Creates the directory if needed.
 
     Raises OSError, or SpillStoppedError when `is_stopped` returns true; the file is then removed.
     """
-    return write_parts(path, sum(memoryview(part).nbytes for part in parts), parts, is_stopped)
+    return write_parts(path, sum(memoryview(part).nbytes for part in parts), parts, is_stopped, is_crc)
 
 
-def write_parts(path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
+def write_parts(
+    path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool], is_crc: bool = False
+) -> int:
     """Writes a file as `write_file` does, from pieces that are made one by one and have `size` bytes in all."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
@@ -57,7 +92,7 @@ def write_parts(path: str, size: int, parts: Iterable[bytes | memoryview], is_st
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         fd = system.open_fd(path, flags, 0o600)
     try:
-        return _write(fd, size, (memoryview(part).cast("B") for part in parts), is_stopped)
+        return _write(fd, size, (memoryview(part).cast("B") for part in parts), is_stopped, Checksum(is_crc))
     except BaseException:
         unlink_file(path)
         raise
@@ -71,8 +106,7 @@ def _reserve(fd: int, size_bytes: int) -> None:
             raise
 
 
-def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable[[], bool]) -> int:
-    checksum = 0
+def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable[[], bool], checksum: Checksum) -> int:
     try:
         _reserve(fd, size)
         for part in parts:
@@ -80,12 +114,12 @@ def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable
                 if is_stopped():
                     raise SpillStoppedError
                 chunk = part[start : start + CHUNK_BYTES]
-                checksum = crc32(chunk, checksum)
+                checksum.update(chunk)
                 while chunk:
                     chunk = chunk[system.write(fd, chunk) :]
     finally:
         system.close(fd)  # network file systems report a full disk only here
-    return checksum
+    return checksum.value
 
 
 def read_file(path: str, checksum: int, target: memoryview) -> None:
@@ -118,7 +152,7 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
     there = system.file_size(fd)
     if there != size:
         return f"has {there:,} bytes instead of {size:,}"
-    found = 0
+    found = Checksum.like(checksum)
     for start in range(0, size, CHUNK_BYTES):
         chunk = target[start : start + CHUNK_BYTES]
         done = 0
@@ -127,8 +161,27 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
             if not count:
                 return f"ends after {start + done:,} bytes instead of {size:,}"
             done += count
-        found = crc32(chunk, found)
-    return "" if found == checksum else f"has the checksum {found:08x} instead of {checksum:08x}"
+        found.update(chunk)
+    return "" if found.value == checksum else f"has the checksum {found.value:08x} instead of {checksum:08x}"
+
+
+def crc_of_file(path: str, checksum: int) -> int:
+    """The CRC-32 of a file with this checksum. For a damaged file it is one that no reader finds. Raises OSError if a
+    retry may succeed."""
+    found = Checksum.like(checksum)
+    crc = Checksum(is_crc=True)
+    try:
+        fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            while chunk := system.read(fd, CHUNK_BYTES):
+                found.update(chunk)
+                crc.update(chunk)
+        finally:
+            system.close(fd)
+    except OSError as error:
+        if error.errno not in _LOST_ERRORS:
+            raise
+    return crc.value if found.value == checksum else checksum
 
 
 def unlink_file(path: str) -> None:

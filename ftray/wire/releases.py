@@ -49,6 +49,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `NodeRemoved.is_spot`, `is_requested` | false | its drivers take a lost spot node for one without a label |
 | `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
 | `TakeTokenStep`, `keyring.py` | its refusal; no `RegisterClient.has_keyring` | a rotation does not begin |
+| XXH3 of spill files | no `has_keyring` or `knows_value_ids` | files between it and this release have a CRC-32 |
+| `open_channel` of a queue's actor | its error | each operation of that queue is a call |
 | viewer tokens | its handshake fails | viewers reach it through a head, and need a leader of this release |
 | `TaskReport.wall_us`, `NodeTasks.wall_s` | empty | the tasks that it owns add no wall time |
 | `GetTaskStream.period`, `job_ids` | no `NodeStream.is_selected` | a stream with either leaves its tasks out |

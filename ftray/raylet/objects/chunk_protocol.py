@@ -32,7 +32,6 @@ import os
 from collections.abc import Callable
 from struct import Struct
 from typing import NamedTuple, TypeVar
-from zlib import crc32
 
 import trio
 from xxhash import xxh3_64, xxh3_64_intdigest
@@ -42,6 +41,7 @@ from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
+from ftray.store.spill_io import Checksum
 from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
@@ -148,13 +148,13 @@ async def send_chunk(stream: Stream, arena: Arena, offset: int, length: int, che
 class SpilledObject:
     """Reads a spilled object sequentially. Raises OSError."""
 
-    def __init__(self, services: Services, path: str, size: int) -> None:
+    def __init__(self, services: Services, path: str, size: int, checksum: int) -> None:
         self._services = services
         self._path = path
         self._size = size
         self._fd = -1
         self._at = 0
-        self.checksum = 0
+        self.checksum = Checksum.like(checksum)
         """The file checksum of the bytes read so far."""
 
     async def open(self) -> None:
@@ -178,7 +178,7 @@ class SpilledObject:
         chunk = system.pread(self._fd, count, self._at)
         if len(chunk) < count:
             raise OSError("the file is truncated")
-        self.checksum = crc32(chunk, self.checksum)
+        self.checksum.update(chunk)
         self._at += count
         return chunk
 

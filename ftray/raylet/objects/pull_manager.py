@@ -73,6 +73,7 @@ class InternalClient:
     """An internal store client, whose replies go to `on_reply`."""
 
     job_id = b""
+    driver = False
 
     def __init__(self, name: bytes, on_reply: Any) -> None:
         self.worker_id = name

@@ -32,16 +32,18 @@ from ftray import system
 from ftray.config import Config
 from ftray.ids import object_id_of, short
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.services import Services
+from ftray.raylet.base.services import THREAD_RETRY_S, Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store import spilling
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
+from ftray.store.spill_io import crc_of_file
 from ftray.store.spilling import SpillingStore
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
+from ftray.wire.threads import NoThreadError
 
 log = logging.getLogger("ftray.raylet")
 
@@ -223,7 +225,7 @@ class StoreService:
         self._read_ledgers()
         self._clients[client.worker_id] = client
         ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
-        token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
+        token = (client, message.request, message.object_ids, lost, tuple(ahead.items()), message.in_place)
         self._store.pin(token, message.object_ids, client.worker_id, message.in_place)
         self._run_effects()
 
@@ -439,7 +441,7 @@ class StoreService:
 
     def _answer_pins(self, answer: spilling.PinAnswer) -> None:
         token: Any = answer.token
-        client, request, object_ids, reasons, ahead = token
+        client, request, object_ids, reasons, ahead, in_place = token
         places: list[tuple[int, int]] = []
         files: dict[int, tuple[str, int]] = {}
         lost: dict[int, str] = {}
@@ -456,9 +458,27 @@ class StoreService:
                     lost[position] = found.why
                 elif reasons and object_ids[position] in reasons:
                     codes[position], lost[position] = reasons[object_ids[position]]
-        client.link.send(
-            m.ObjectsPinned(request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead})
+        pinned = m.ObjectsPinned(
+            request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead}
         )
+        if files and client.driver and not client.has_keyring and not in_place:
+            self._services.start(self._answer_with_crcs, client, pinned)
+        else:
+            client.link.send(pinned)
+
+    async def _answer_with_crcs(self, client: Client, pinned: m.ObjectsPinned) -> None:
+        """A driver of the previous release checks files by their CRC-32. Its pins keep them meanwhile."""
+        for position, (path, checksum) in pinned.files.items():
+            crc = None
+            while crc is None and not client.gone:
+                try:
+                    crc = await self._services.in_thread(crc_of_file, path, checksum)
+                except (OSError, NoThreadError) as error:
+                    log.warning("a driver's read of %s is delayed: %s", path, error)
+                    await trio.sleep(THREAD_RETRY_S)
+            pinned.files[position] = path, crc or 0
+        with self._services.locked():
+            client.link.send(pinned)
 
     def _ask(self, effect: spilling.AskPinningClients) -> None:
         for client_id in effect.clients:

@@ -396,7 +396,7 @@ class StoreClient:
         """Writes an object that does not fit in memory to a file. False if the write fails."""
         runtime = self.runtime
         try:
-            checksum = write_file(path, serialized.chunks(), lambda: runtime.closed)
+            checksum = write_file(path, serialized.chunks(), lambda: runtime.closed, is_crc=not runtime.knows_value_ids)
         except OSError as error:
             self._abort(m.AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False

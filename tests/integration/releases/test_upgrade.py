@@ -307,6 +307,24 @@ def test_durable_actors_and_references_survive_crashes_on_nodes_of_both_releases
 
 
 @pytest.mark.slow
+def test_drivers_and_nodes_of_both_releases_read_each_others_spill_files(previous: Path, cluster: MixedCluster) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    small = "--address", cluster.heads[0], "--num-cpus", "1", "--object-store-memory", "10000000"
+    wait_ready(cluster.start_node(previous, "old", *small))
+    wait_ready(cluster.start_node(ROOT, "new", *small))
+    code = """if True:
+        import sys, ftray
+        ftray.init(address=sys.argv[1])
+        value = bytes(range(256)) * 50_000
+        echo = ftray.remote(resources={sys.argv[2]: 1}, max_retries=0)(lambda data: data)
+        print(ftray.get(echo.remote(ftray.put(value)), timeout=30) == value)
+    """
+    for release, node in ((ROOT, "old"), (previous, "new")):
+        driver = cluster.python(release, node, "-c", code, cluster.heads[0], node)
+        assert driver.communicate()[0] == "True\n"
+
+
+@pytest.mark.slow
 def test_an_actor_of_the_previous_release_refuses_an_idempotency_key(previous: Path, cluster: MixedCluster) -> None:
     wait_ready(cluster.start_only_head(ROOT))
     wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
