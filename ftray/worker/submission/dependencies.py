@@ -5,6 +5,7 @@ Role: shell, under the runtime's lock. An argument that was ready may be lost ag
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -32,6 +33,9 @@ from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 
+ARGUMENTS_PER_TURN = 2_000
+"""When tasks with so many arguments in all have become ready, the owner reads its messages before it goes on."""
+
 OnResolved = Callable[[TaskRecord, Entry | None], None]
 """A callback. It is called with a WAITING task whose dependencies are all ready (None), or with the one that has
 failed."""
@@ -55,6 +59,13 @@ class DependencyWaiter:
         if entry.state is IN_STORE and self.resolver.policy.has_pressure:
             self.resolver.policy.on_argument_stored(task, object_id)
         if task.deps_left and entry.state is not FAILED:
+            return
+        if (
+            len(task.deps) > BARRIER_ARGUMENTS
+            and object_id
+            and entry.state is not FAILED
+            and self.resolver.postpones(self)
+        ):
             return
         entries = self.resolver.entries
         failed = None
@@ -88,6 +99,8 @@ class DependencyResolver:
         self._uses = reconstruction.uses
         self.entries = runtime.entries
         self.policy = policy
+        self._arguments_in_turn = 0
+        self._postponed: deque[DependencyWaiter] = deque()
 
     def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
         """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
@@ -110,6 +123,31 @@ class DependencyResolver:
         else:
             self.on_ready(task, False)
         return failed is None
+
+    def postpones(self, barrier: DependencyWaiter) -> bool:
+        """Whether a task with many arguments, all ready, waits for a later turn. That counts as one pending dependency.
+
+        The last result of a shuffle's first stage makes all tasks of the second ready. Workers would be idle until the
+        owner had prepared them all.
+        """
+        if not self._arguments_in_turn:
+            self._runtime.reactor.call_later(0, self._begin_turn)
+        if self._arguments_in_turn < ARGUMENTS_PER_TURN:
+            self._arguments_in_turn += len(barrier.task.deps)
+            return False
+        barrier.task.deps_left = 1
+        self._postponed.append(barrier)
+        return True
+
+    def _begin_turn(self) -> None:
+        self._arguments_in_turn = 0
+        while self._postponed and self._arguments_in_turn < ARGUMENTS_PER_TURN and not self._runtime.closed:
+            barrier = self._postponed.popleft()
+            self._arguments_in_turn += len(barrier.task.deps)
+            barrier.ready(b"", Entry(None, ""))
+        if self._arguments_in_turn:
+            self._runtime.reactor.call_later(0, self._begin_turn)
+            self._runtime.flush()
 
     def _wait_for_records(self, waiter: DependencyWaiter, object_ids: list[bytes]) -> None:
         """Counts the records that delay the use of ready arguments as one pending dependency."""

@@ -323,3 +323,16 @@ def test_pieces_that_are_reconstructed_for_one_get_do_not_keep_their_siblings(cl
     cluster.kill_node(first)
     cluster.add_node(1, {"spot": 1})
     assert get(kept) == [piece(maker, 3) for maker in range(10)]
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_tasks_behind_a_barrier_become_ready_in_several_turns(cluster):
+    core = get_core()
+    last = ftray.remote(lambda: time.sleep(1) or 0).remote()
+    others = [ftray.put(1)] * 99
+    add = ftray.remote(lambda *numbers: sum(numbers))
+    refs = [add.remote(last, *others, number) for number in range(60)]
+    waiting = []
+    core.objects.when_ready(last.binary(), lambda: waiting.append(core.submitter.table.waiting))
+    assert ftray.get(refs) == [99 + number for number in range(60)]
+    assert waiting == [40]
