@@ -26,6 +26,7 @@ def loaded(value: Any) -> tuple[Any, bytes]:
 @pytest.fixture(autouse=True)
 def nothing_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrays, "_known", {})
+    monkeypatch.setattr(arrays, "_latest", [arrays._NO_LAYOUT])
 
 
 @pytest.mark.parametrize(
