@@ -22,7 +22,7 @@ from ftray.exceptions import UsageValueError
 from ftray.ids import ActorID, return_ids, task_id_of
 from ftray.tasks.actor_calls import REFUSING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.worker.core import Core, core_or_none, get_core
+from ftray.worker.core import Core, get_core, process
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
@@ -243,7 +243,7 @@ class ActorMethod(Method[P, R]):
         """
         handle = self._handle
         core: Core = handle._ftray_core
-        if core is not core_or_none():
+        if core is not process.core:
             check_current(handle._ftray_ref)
         method = self._method
         arity = method.arity

@@ -16,7 +16,7 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import NotInitializedError
 from ftray.worker import core as core_module
-from ftray.worker.core import Core, core_or_none
+from ftray.worker.core import Core, process
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime import fork_guard
 
@@ -30,7 +30,7 @@ def get_core(given: Any = None) -> Core:
     `given` is the call's argument, if it may be a reference or a list of them. Raises NotInitializedError if no session
     may start automatically, and the errors of `init`.
     """
-    core = core_or_none()
+    core = process.core
     if core is None:
         return _begin(given)
     core.runtime.cluster_used = True

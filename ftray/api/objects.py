@@ -140,7 +140,8 @@ def get(
 
         with tracking(core, "get", refs, progress):
             return get(refs, timeout=timeout, progress=False, return_exceptions=return_exceptions)
-    check_timeout(timeout)
+    if timeout is not None:
+        check_timeout(timeout)
     try:
         if isinstance(refs, ObjectRef):
             if refs._objects is not core.objects:
@@ -302,11 +303,15 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
     if isinstance(refs, str | bytes) or not isinstance(refs, list | tuple):
         raise UsageTypeError(f"ftray.{call} takes an ObjectRef or a list of them, not {type(refs).__name__}")
     core = get_core(refs)
+    objects = core.objects
+    for ref in refs:
+        if type(ref) is not ObjectRef or ref._objects is not objects:
+            break
+    else:
+        return list(refs)
     for index, ref in enumerate(refs):
-        if type(ref) is ObjectRef and ref._objects is core.objects:
-            continue
         if isinstance(ref, ObjectRef):
-            if ref._objects is not core.objects:
+            if ref._objects is not objects:
                 check_current(ref)
         elif isinstance(ref, ObjectRefGenerator):
             if generators is None:

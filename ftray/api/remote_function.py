@@ -28,7 +28,7 @@ from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions
-from ftray.worker.core import Core, core_or_none
+from ftray.worker.core import Core, core_or_none, process
 from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
@@ -197,7 +197,7 @@ class RemoteFunction(Runs[F]):
         Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, CopiesUnavailableError,
         and TypeError if the arguments do not match the signature.
         """
-        core = core_or_none()
+        core = process.core
         if core is not self._core or core is None:
             core = get_core()
             self._ftray_bind(core)

@@ -107,35 +107,17 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
 
         If given, `write_huge(position, data)` is called instead for chunks of at least `HUGE_BYTES`.
         """
-        inband = self.inband
-        if not self.buffers:
-            if write_huge is not None and self.size >= HUGE_BYTES:
-                write_huge(0, inband)
+        position = 0
+        for chunk in self.chunks():
+            end = position + len(chunk)
+            if write_huge is not None and end - position >= HUGE_BYTES:
+                write_huge(position, chunk)
             else:
-                target[: self.size] = inband
-            return
-        lengths = [buffer.nbytes for buffer in self.buffers]
-        position = _HEAD.size + 8 * len(lengths)
-        _HEAD.pack_into(target, 0, PACKED, self.is_cached, 0, len(lengths), len(inband))
-        Struct(f"<{len(lengths)}Q").pack_into(target, _HEAD.size, *lengths)
-        target[position : position + len(inband)] = inband
-        position += len(inband)
-        for buffer, length in zip(self.buffers, lengths):
-            gap = -position % ALIGNMENT_BYTES
-            target[position : position + gap] = bytes(gap)
-            position += gap
-            if write_huge is not None and length >= HUGE_BYTES:
-                write_huge(position, buffer)
-            else:
-                target[position : position + length] = buffer
-            position += length
+                target[position:end] = chunk
+            position = end
 
     def to_bytes(self) -> bytes:
         """The packed form; without buffers the pickle itself, not a copy."""
-        if len(self.buffers) == 1:  # An array, of which a shuffle has thousands.
-            (buffer,) = self.buffers
-            head = _HEAD_OF_ONE.pack(PACKED, self.is_cached, 0, 1, len(self.inband), buffer.nbytes) + self.inband
-            return b"".join((head, bytes(-len(head) % ALIGNMENT_BYTES), buffer))
         return b"".join(self.chunks()) if self.buffers else self.inband
 
     def chunks(self) -> list[bytes | memoryview]:
@@ -143,6 +125,10 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
         inband = self.inband
         if not self.buffers:
             return [inband]
+        if len(self.buffers) == 1:  # An array, of which a shuffle has thousands.
+            (buffer,) = self.buffers
+            head = _HEAD_OF_ONE.pack(PACKED, self.is_cached, 0, 1, len(inband), buffer.nbytes)
+            return [head, inband, bytes(-(_HEAD_OF_ONE.size + len(inband)) % ALIGNMENT_BYTES), buffer]
         lengths = [buffer.nbytes for buffer in self.buffers]
         chunks: list[bytes | memoryview] = [_HEAD.pack(PACKED, self.is_cached, 0, len(lengths), len(inband))]
         chunks += [Struct(f"<{len(lengths)}Q").pack(*lengths), inband]
@@ -485,7 +471,7 @@ def serialize_args(
                     unknown.append((places, place))
                 elif value.nbytes > inline_bytes_max:
                     places[place] = None
-                    large.append((place, serialize(value)))
+                    large.append((place, _serialize_array(value)))
             if places is named or not named:
                 break
             places = named

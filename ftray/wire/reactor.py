@@ -388,7 +388,8 @@ class Reactor:
                         self._notify_drained(link)
             if event & ~EPOLLOUT:
                 self._receive(link)
-        if self._timers:
+        timers = self._timers
+        if timers and (timers[0][0] <= system.monotonic() or timers[0][2].fn is None):
             self.run_timers()
         if self.dirty:
             self.flush_dirty()
@@ -885,7 +886,8 @@ class Reactor:
             due = self._timers[0][0]
         except IndexError:
             return float("inf")
-        return max(0.0, due - system.monotonic())
+        left_s = due - system.monotonic()
+        return left_s if left_s > 0.0 else 0.0
 
     def run_timers(self) -> None:
         """Runs the timers that are due, under the lock."""

@@ -63,7 +63,7 @@ class ArgumentLoader:
         """The arguments of an actor call, and whether it holds references. For `wait`, see `load_with_refs`."""
         if self._runtime.observer is not None:  # every mode begins a call here
             self._runtime.observer.on_task_started(message)
-        if message.deps or (message.args_bytes and b"ftray" in payload):
+        if message.deps or (message.args_bytes and payload.find(b"ftray") >= 0):
             try:
                 args, kwargs = self.load_with_refs(message, payload, wait, is_call=True)
             except BaseException:
@@ -94,7 +94,7 @@ class ArgumentLoader:
             runtime.table.begin_task(token)
         offset = message.args_bytes
         data = payload[:offset]
-        if b"ftray" in data:
+        if data.find(b"ftray") >= 0:
             with loading_refs(objects.task_ref_loader(token)):
                 args, kwargs = deserialize_args(data)
         else:  # no reference can be inside: each names its loader
@@ -107,7 +107,7 @@ class ArgumentLoader:
             if value.kind == INLINE:
                 data = payload[offset : offset + value.size]
                 offset += value.size
-                if b"ftray" in data:  # it may contain references, which this one covers
+                if data.find(b"ftray") >= 0:  # it may contain references, which this one covers
                     with runtime.lock:
                         runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                         if dep.container is not None:

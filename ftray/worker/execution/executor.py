@@ -95,8 +95,9 @@ class Executor:
                     actor.serve()
                     continue
                 flush_output()
-                with reactor.lock:
-                    reactor.flush_dirty()
+                if reactor.dirty:
+                    with reactor.lock:
+                        reactor.flush_dirty()
                 if receiver.disconnected:
                     receiver.report_disconnected()
                 reactor.poll(-1)

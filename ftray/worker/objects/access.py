@@ -370,7 +370,6 @@ class ObjectAccess(StoreClient):
             if borrowed:  # last: a request to an owner known to be dead fails at once
                 self.request_all(borrowed)
             runtime.flush()
-            waits = self.waits
             self.watch.begin(waiter, "get", pending, timeout_s is not None, timeout_s)
         done = False
         try:
@@ -383,7 +382,7 @@ class ObjectAccess(StoreClient):
                     log.warning("still waiting: %s", self.describe_pending(pending, warning_s))
                     done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, pending)
         finally:
-            waits.pop(waiter, None)
+            self.waits.pop(waiter, None)
             if not done or waiter.failed is not None:
                 self.remove_waiter(pending, waiter)
         if not done:
@@ -501,7 +500,7 @@ class ObjectAccess(StoreClient):
                 return self.get((ref,), timeout_s)[0]
             if entry.state is INLINE:
                 data = entry.value
-                if data[0] == PLAIN and b"ftray" not in data:
+                if data[0] == PLAIN and data.find(b"ftray") < 0:  # `in` is slower: it first tries an integer.
                     return deserialize(data)
                 if data[0] != PLAIN or not is_pointer(data):
                     return self.load(ref._id, data)
@@ -546,24 +545,25 @@ class ObjectAccess(StoreClient):
         values: list[Any] = []
         stored: list[int] = []
         pointers: dict[int, tuple[bytes, Any]] = {}
-        for index, ref in enumerate(refs):
+        for ref in refs:
             entry = entries.get(ref._id)
             if entry is None:
                 raise ObjectFreedError(ref.hex())
             state = entry.state
             if state is INLINE:
                 data: Any = entry.value
-                if data[0] == PLAIN and b"ftray" not in data:
+                form = data[0]
+                if form == PLAIN and data.find(b"ftray") < 0:
                     values.append(deserialize(data))
-                elif data[0] == PACKED and type(data) is bytes and (array := load_array(data)) is not None:
+                elif form == PACKED and type(data) is bytes and (array := load_array(data)) is not None:
                     values.append(array)
-                elif data[0] == PLAIN and is_pointer(data):
-                    pointers[index] = ref._id, data
+                elif form == PLAIN and is_pointer(data):
+                    pointers[len(values)] = ref._id, data
                     values.append(None)
                 else:
                     values.append(self.load(ref._id, data))
             elif state is not FAILED:  # stored, or lost since it was ready: the read then waits
-                stored.append(index)
+                stored.append(len(values))
                 values.append(None)
             else:
                 raise self.error_of(entry)

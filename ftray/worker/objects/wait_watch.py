@@ -59,11 +59,14 @@ class Wait(Struct, gc=False, eq=False):
     thread: int
     context: TaskContext | None
     since_s: float
+    report_after_s: float | None
+    """When the explanation is needed, counted from the start. None stands for the warning of a slow `get`."""
+    is_planned: bool = False
+    """Whether the following times are set. Most waits end before the timer sets them."""
     check_s: float = inf
     """When to look for a deadlock."""
     explain_s: float = inf
-    """When to request the explanation, which is needed `report_after_s` after the start."""
-    report_after_s: float = inf
+    """When to request the explanation."""
 
 
 class _Explanation(NamedTuple):
@@ -86,6 +89,8 @@ class WaitWatch:
         self._count = 0
         self._timer: Timer | None = None
         self._timer_s = inf
+        self._horizon_s = 0.0
+        """A wait without its own `report_after_s` needs nothing for so long. A timer within this time plans it."""
         self._explanations: dict[bytes, _Explanation] = {}
         self._ration_s = -inf
         """When the whole ration is available again."""
@@ -104,22 +109,27 @@ class WaitWatch:
 
         None stands for the warning of a slow `get`. Only a driver's is explained: each worker would repeat the text.
         """
-        config = self._runtime.config
-        if report_after_s is None:
-            is_explained = self._runtime.is_driver and config.warn_of_deadlocks
-            report_after_s = config.wait_warning_ms / 1000.0 if is_explained else 0.0
         now_s = system.monotonic()
-        self._count += 1
-        wait = Wait(call, object_ids, has_timeout, self._count, system.get_ident(), current_task.get(), now_s)
+        self._count = number = self._count + 1
+        wait = Wait(
+            call, object_ids, has_timeout, number, system.get_ident(), current_task.get(), now_s, report_after_s
+        )
         self.waits[waiter] = wait
-        if report_after_s >= TIMEOUT_MIN_S:
-            lead_s = report_after_s * LEAD_SHARE
-            wait.report_after_s = report_after_s
-            wait.explain_s = now_s + report_after_s - (lead_s if lead_s < LEAD_MAX_S else LEAD_MAX_S)
-        if wait.context is not None and not has_timeout and config.warn_of_deadlocks:
-            wait.check_s = now_s + CHECK_AFTER_S
-        if wait.explain_s < self._timer_s or wait.check_s < self._timer_s:
-            self._schedule(min(wait.explain_s, wait.check_s), now_s)
+        if report_after_s or now_s + self._horizon_s < self._timer_s:
+            self._plan(wait)
+            self._schedule(min(wait.explain_s, wait.check_s, now_s + self._horizon_s), now_s)
+
+    def _plan(self, wait: Wait) -> None:
+        config = self._runtime.config
+        warning_s = config.wait_warning_ms / 1000.0
+        self._horizon_s = min(CHECK_AFTER_S, max(TIMEOUT_MIN_S, warning_s) * (1 - LEAD_SHARE))
+        wait.is_planned = True
+        if wait.report_after_s is None:
+            wait.report_after_s = warning_s if self._runtime.is_driver and config.warn_of_deadlocks else 0.0
+        if wait.report_after_s >= TIMEOUT_MIN_S:
+            wait.explain_s = wait.since_s + wait.report_after_s - min(wait.report_after_s * LEAD_SHARE, LEAD_MAX_S)
+        if wait.context is not None and not wait.has_timeout and config.warn_of_deadlocks:
+            wait.check_s = wait.since_s + CHECK_AFTER_S
 
     def reasons(self, object_ids: list[bytes], timeout_s: float | None) -> list[str]:
         """Why each of these objects is still pending after a wait."""
@@ -178,12 +188,15 @@ class WaitWatch:
         self._timer = None
         self._timer_s = inf
         waits = list(self.waits.values())
+        for wait in waits:
+            if not wait.is_planned:
+                self._plan(wait)
         if any(wait.check_s <= now_s for wait in waits):
             self._raylet.send(CheckForDeadlock())
         for wait in waits:
             if wait.check_s <= now_s:
                 wait.check_s = now_s + min((now_s - wait.since_s) * CHECK_GROWTH, CHECK_PAUSE_MAX_S)
-            if wait.explain_s <= now_s:
+            if wait.explain_s <= now_s and wait.report_after_s is not None:
                 wait.explain_s = inf
                 if wait.report_after_s >= SHORT_TIMEOUT_S or self._take_ration(now_s):
                     self._ask(wait.object_ids, wait.since_s + wait.report_after_s - now_s, now_s)

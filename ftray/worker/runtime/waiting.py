@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
@@ -50,7 +51,9 @@ class GetWaiter(Waiter):
     __slots__ = ("failed", "refs")
 
     def __init__(self, remaining: int, refs: Sequence[Any]) -> None:
-        super().__init__(remaining)
+        self.remaining = remaining  # `Waiter.__init__`, inlined
+        self.lock = system.Lock()
+        self.lock.acquire()
         self.refs = refs
         """All requested references, including those already ready."""
         self.failed: Entry | None = None
@@ -168,19 +171,19 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     """
     deadline = None if timeout_s is None else system.monotonic() + timeout_s
     reader = reactor.reader
-    while waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
+    while waiter.remaining > 0 and (reader.acquire(False) or _follow(reactor, waiter, deadline)):
         resumes = False
         try:
             reactor.reading_thread = system.get_ident()
             reactor.close_gate()
             while waiter.remaining > 0:
-                left = -1.0 if deadline is None else min(deadline - system.monotonic(), SLEEP_MAX_S)
-                if deadline is not None and left <= 0:
-                    break
-                timer = reactor.next_timer_s()
-                if timer < left or left < 0:
-                    left = timer if timer != float("inf") else left
-                events = wait_events(reactor, left)
+                left = reactor.next_timer_s()
+                if deadline is not None:
+                    if (until_deadline := deadline - system.monotonic()) <= 0:
+                        break
+                    if until_deadline <= left:
+                        left = until_deadline if until_deadline < SLEEP_MAX_S else SLEEP_MAX_S
+                events = wait_events(reactor, -1.0 if left == inf else left)
                 if reactor.closed:
                     break
                 with reactor.lock:

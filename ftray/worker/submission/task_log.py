@@ -213,15 +213,14 @@ class TaskLog:
         numbers: dict[tuple[FunctionInfo, Lease | Site], int] = {}
         indices: list[int] = []
         counts: Counter[int] = Counter()
+        wall_us: Counter[int] = Counter()
         for (start, function, where, _), end in zip(runs, [*(run[0] for run in runs[1:]), len(flat)]):
             number = numbers.setdefault((function, where), len(numbers))
             length = (end - start) // _COLUMNS
             indices += [number] * length
             counts[number] += length
+            wall_us[number] += sum(flat[start + _WORK : end : _COLUMNS])
         kinds = [(x.name, x.own_name, lease_site(where) if isinstance(where, Lease) else where) for x, where in numbers]
-        wall_us = [0] * len(kinds)
-        for number, work_us in zip(indices, flat[_WORK::_COLUMNS]):
-            wall_us[number] += work_us
         for number, (_, name, site) in enumerate(kinds):
             self._wall_us[name] += wall_us[number]
             add_count(self.counts, name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, counts[number])
