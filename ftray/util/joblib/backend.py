@@ -30,7 +30,7 @@ from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.serialization.pickler import is_ndarray
 from ftray.util.executor import FtrayExecutor
-from ftray.util.joblib.functions import LastFunction
+from ftray.util.joblib.functions import LastFunction, argument_types
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.user_calls import SeparateCalls
 
@@ -85,6 +85,8 @@ class _Shared:
 
     def pack(self, batch: Any) -> tuple[Any, list[ObjectRef[Any]]]:
         """Returns the batch with placeholders for large arrays, and references to those arrays."""
+        if not any(map(is_ndarray, argument_types(batch))):
+            return batch, []
         refs: dict[ObjectRef[Any], int] = {}
 
         def out(value: Any) -> Any:

@@ -11,12 +11,21 @@ from __future__ import annotations
 
 import pickle
 from copy import copy
+from itertools import chain
+from operator import itemgetter
 from typing import Any
 
 from ftray.exceptions import SerializationError
 from ftray.serialization.codec import serialize
 from ftray.util.call_engine import is_plain_function
 from ftray.util.multiprocessing.worker import SCALARS
+
+
+def argument_types(batch: Any) -> set[type]:
+    """The types of all arguments of a batch's calls. A batch may have thousands, so no Python code runs for each."""
+    positional, named = map(itemgetter(1), batch.items), map(itemgetter(2), batch.items)
+    values = chain(chain.from_iterable(positional), chain.from_iterable(each.values() for each in filter(None, named)))
+    return set(map(type, values))
 
 
 class _Pickled:
@@ -40,9 +49,8 @@ class LastFunction:
         function = batch.items[0][0]
         if not is_plain_function(function) or function.__module__ != "__main__":
             return None
-        for other, args, kwargs in batch.items:
-            if other is not function or not SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
-                return None
+        if any(other is not function for other, _, _ in batch.items) or not SCALARS.issuperset(argument_types(batch)):
+            return None
         known, sent = self._last
         if known is not function:
             sent = _sent_form(function)
