@@ -53,6 +53,10 @@ class DurableQueueActor:
         if answer:
             self._items.appendleft(answer[0])
 
+    def give_back_batch(self, answer: Any) -> None:
+        if isinstance(answer, list):
+            self._items.extendleft(reversed(answer))
+
     def put_batch(self, items: list[Any]) -> bool | tuple[int]:
         if self._closed:
             return False

@@ -26,10 +26,12 @@ from ftray.api.calls.options import check_integer
 from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
-from ftray.exceptions import ActorDiedError, FtrayError
+from ftray.exceptions import ActorDiedError, FtrayError, SerializationError
 from ftray.ids import TASK_ID_BYTES
+from ftray.serialization.pickler import registered
 from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
 from ftray.util.queue_items import Answer, QueueItems
+from ftray.util.serialization import program_serializers
 from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.refs import ObjectRef, unreported
 from ftray.worker.runtime.context import current_task
@@ -38,6 +40,8 @@ GRACE_PERIOD_S = 5.0
 CHECKPOINT_EVERY = 1_000
 WAITERS_MAX = 1 << 30
 """Blocked calls count towards the actor's concurrency and the caller's calls in flight, so both limits are lifted."""
+_OWN_ATTRIBUTES = ("_giving_back", "_channel", "_sent_serializers")
+"""The attributes that a copy of a handle does not get."""
 
 
 class Empty(queue.Empty):
@@ -61,6 +65,7 @@ class Queue:
     durable = False
     _giving_back: tuple[ObjectRef[Any], ...] = ()
     _channel: HandleEnd | None = None
+    _sent_serializers: dict[type, Callable[[Any], Any]] = {}
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None, *, durable: bool = False) -> None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, int):
@@ -91,7 +96,7 @@ class Queue:
             self._channel = HandleEnd(self.actor)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in self.__dict__.items() if name not in ("_giving_back", "_channel")}
+        return {name: value for name, value in self.__dict__.items() if name not in _OWN_ATTRIBUTES}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -135,14 +140,17 @@ class Queue:
         """
         check_timeout(timeout if block else None)
         timeout = timeout if block else 0.0
+        if program_serializers:
+            self._send_serializers()
         answer = self._try_channel(PUT, item, timeout)
         if answer is USE_CALL:
-            answer = self._wait(self._calls().put.remote(item, timeout), "withdraw")
+            answer = self._call(lambda: self._calls().put.remote(item, timeout), "withdraw")
         _stored(answer)
 
     async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
         """Like `put`, without blocking the event loop."""
         check_timeout(timeout if block else None)
+        self._send_serializers()
         ref = self._calls().put.remote(item, timeout if block else 0.0)
         _stored(await self._wait_async(ref, "withdraw"))
 
@@ -155,11 +163,22 @@ class Queue:
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
             raise TypeError(f"items must be a list or another iterable of items, not {type(items).__name__}")
         batch = list(items)
+        self._send_serializers()
         room = get(self._calls().put_batch.remote(batch))
         if room is False:
             raise _shut_down()
         if room is not True:
             raise Full(f"{len(batch)} items do not fit: the queue has room for {room[0]} (maxsize {self.maxsize})")
+
+    def _send_serializers(self) -> None:
+        """The actor pickles each item again, so it needs the serializers that this process has registered."""
+        if program_serializers == self._sent_serializers or not hasattr(self._calls(), "add_serializer"):
+            return
+        sent, self._sent_serializers = self._sent_serializers, dict(program_serializers)
+        for cls, reducer in self._sent_serializers.items():
+            if sent.get(cls) is not reducer:
+                with suppress(SerializationError):  # Its class may never be in an item.
+                    unreported(self.actor.add_serializer.remote(cls, reducer))
 
     # --- get ---------------------------------------------------------------------------------------------------------
 
@@ -174,8 +193,8 @@ class Queue:
             self._wait_for_give_backs()
         answer = self._try_channel(GET, None, timeout)
         if answer is USE_CALL:
-            answer = self._wait(self._calls().get.remote(timeout), "give_back")
-        return _item(answer)
+            answer = self._call(lambda: self._calls().get.remote(timeout), "give_back")
+        return answer[0] if answer else _item(answer)  # A signal handler could raise in any further call.
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
         """Like `get`, without blocking the event loop. Cancelling the coroutine loses no item."""
@@ -196,10 +215,10 @@ class Queue:
         ValueError for a negative number."""
         check_integer("num_items", num_items, "get_nowait_batch", 0)
         self._wait_for_give_backs()
-        answer = get(self._calls().get_batch.remote(num_items))
+        answer = self._call(lambda: self._calls().get_batch.remote(num_items), "give_back_batch")
         if answer is False:
             raise _shut_down()
-        if isinstance(answer, tuple):
+        if answer.__class__ is tuple:  # As in `get`, this avoids a call.
             raise Empty(f"the queue has {answer[0]} items, not {num_items}")
         items: list[Any] = answer
         return items
@@ -218,16 +237,16 @@ class Queue:
                 self._giving_back += (unreported(channel.actor.read_channels.remote()),)
             raise
 
-    def _wait(self, ref: ObjectRef[Any], take_back: str) -> Any:
+    def _call(self, submit: Callable[[], ObjectRef[Any]], take_back: str) -> Any:
+        """Submits inside the `try`, so that no interrupt falls between the call and its handling."""
+        ref = None
         try:
+            ref = submit()
             wait([ref])  # unlike `get`, this does not warn about long waits, which are normal here
             return get(ref)
-        except Exception as error:
-            if raised_by_handler(error):
+        except BaseException as error:
+            if ref is not None and (raised_by_handler(error) or not isinstance(error, Exception)):
                 self._take_back(ref, take_back)
-            raise
-        except BaseException:
-            self._take_back(ref, take_back)
             raise
 
     async def _wait_async(self, ref: ObjectRef[Any], take_back: str) -> Any:
@@ -242,6 +261,10 @@ class Queue:
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:
         unreported(ref)
         if self.actor is None:
+            return
+        if method == "give_back_batch":
+            if hasattr(self.actor, method):  # The previous release lacks it.
+                self._giving_back += (unreported(self.actor.give_back_batch.remote(ref)),)
             return
         if self.durable:
             unreported(self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES]))
@@ -371,6 +394,11 @@ class _QueueActor:
         if not self._queue.withdraw(call) and (answer := await refs[0]):
             self._queue.give_back(answer[0])
 
+    def give_back_batch(self, answer: Any) -> None:
+        """Puts back the items, if any, of a `get_batch` whose caller has stopped waiting."""
+        if isinstance(answer, list):
+            self._queue.give_back(*answer)
+
     async def withdraw(self, call: str, refs: list[Any]) -> None:
         """Withdraws a blocked `put`."""
         self._queue.withdraw(call)
@@ -391,6 +419,9 @@ class _QueueActor:
         if count > len(self._queue.items):
             return (len(self._queue.items),)
         return [self._queue.take() for _ in range(count)]
+
+    def add_serializer(self, cls: type, reducer: Callable[[Any], Any]) -> None:
+        registered[cls] = reducer
 
     def open_channel(self, path: str) -> bool:
         """Connects to a handle, unless this actor could restart. A detached one does so after a drain."""

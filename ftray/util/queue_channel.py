@@ -19,6 +19,7 @@ a ring in shared memory (a stopped process could hold its lock); peer queries (t
 from __future__ import annotations
 
 import enum
+import errno
 import math
 import os
 import socket
@@ -46,7 +47,7 @@ DONE, NOT_NOW, NEEDS_CALL = range(3)
 """The kinds of replies."""
 HEAD = Struct("<B?Q")
 """A message's kind, whether the request may wait, and the request's number. A packed item may follow."""
-ITEM_BYTES_MAX = 32 << 10
+ITEM_BYTES_MAX = 96 << 10
 MESSAGE_BYTES_MAX = HEAD.size + ITEM_BYTES_MAX
 CALLS_BEFORE_OPENING = 20
 """A channel is opened for a handle that has made so many calls."""
@@ -59,6 +60,8 @@ ROUNDS_MAX = 16
 WAIT_S = 0.002
 TIMEOUT_MIN_S = 0.1
 """A request with a shorter timeout does not wait, since its call would then end noticeably late."""
+UNSERVED_ERRNOS = (errno.EPIPE, errno.ECONNRESET, errno.ENOTCONN, errno.EMSGSIZE, errno.ENOBUFS, errno.ENOMEM)
+"""The request was not sent, or the actor has died or closed the channel without acting on it."""
 
 
 def _packed(item: Any) -> bytes | None:
@@ -86,7 +89,9 @@ class HandleEnd:
         self._core: Core = actor._ftray_core
         self._calls = actor._ftray_calls
         self._socket: system.Socket | None = None
-        self._lock = system.Lock()
+        self._turn = [True]
+        """Empty while a thread uses the channel. Releasing a lock is a call, after which a signal handler could raise
+        and drop the item in hand."""
         self._number = 0
         self._calls_due: float = CALLS_BEFORE_OPENING
         """How many more operations are calls; infinite if the channel cannot be used."""
@@ -102,7 +107,11 @@ class HandleEnd:
         # Durable actors and checkpointed tasks record the calls that they make.
         if core is not core_or_none() or core.runtime.outbox is not None or core.on_actor_call is not None:
             return USE_CALL
-        if self._calls.state != ALIVE or self._calls.unfinished or not self._lock.acquire(blocking=False):
+        if self._calls.state != ALIVE or self._calls.unfinished:
+            return USE_CALL
+        try:
+            del self._turn[0]
+        except IndexError:
             return USE_CALL
         try:
             if (sock := self._socket or self._open()) is None:
@@ -114,10 +123,11 @@ class HandleEnd:
             answer = self._exchange(sock, kind, timeout_s is None or timeout_s >= TIMEOUT_MIN_S, data)
             return USE_CALL if answer is None and timeout_s != 0 else answer
         finally:
-            self._lock.release()
+            self._turn += [True]
 
     def _exchange(self, sock: system.Socket, kind: int, may_wait: bool, data: bytes) -> Any:
         self._number = number = self._number + 1
+        undo = HEAD.pack(UNDO, False, number)  # A second signal's handler could raise after any call before its `send`.
         try:
             sock.send(HEAD.pack(kind, may_wait, number) + data)
             while reply := sock.recv(MESSAGE_BYTES_MAX):
@@ -130,19 +140,18 @@ class HandleEnd:
                     return None
                 self._calls_due = CALLS_AFTER_LARGE_ITEM
                 return USE_CALL
+        except SerializationError:  # Like a call, this consumes the item. Otherwise it would block the queue.
+            raise
         except BaseException as error:
-            if raised_by_handler(error) or not isinstance(error, OSError | SerializationError):
-                self._undo(sock, number)
+            self.has_undone = True
+            try:  # `suppress` would be such a call.
+                sock.send(undo)
+            except ConnectionError:
+                pass
+            if raised_by_handler(error) or not isinstance(error, OSError) or error.errno not in UNSERVED_ERRNOS:
                 raise
-            if not isinstance(error, OSError):
-                raise
-        self._calls_due = math.inf  # The actor has died, or has closed the channel without acting on the request.
+        self._calls_due = math.inf
         return USE_CALL
-
-    def _undo(self, sock: system.Socket, number: int) -> None:
-        self.has_undone = True
-        with suppress(ConnectionError):
-            sock.send(HEAD.pack(UNDO, False, number))
 
     def _open(self) -> system.Socket | None:
         """Has the actor connect to this process. Returns None if the queue must do without a channel."""

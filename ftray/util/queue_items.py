@@ -39,10 +39,11 @@ class QueueItems:
         if not (self._getters and self._hand_over(item)):
             self.items.append(item)
 
-    def give_back(self, item: Any) -> None:
-        """Makes an item the next one again, because its getter had stopped waiting."""
-        if not self._hand_over(item):
-            self.items.appendleft(item)
+    def give_back(self, *items: Any) -> None:
+        """Makes items the next ones again, because their getter had stopped waiting."""
+        self.items.extendleft(reversed(items))
+        while self.items and self._hand_over(self.items[0]):
+            self.items.popleft()
 
     def take(self) -> Any:
         """Removes the first item, and gives its slot to the first waiting putter. Raises IndexError."""

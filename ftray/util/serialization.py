@@ -17,6 +17,9 @@ from ftray.serialization.pickler import registered
 _FIXED = (type(None), bool, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, type)
 """Types that pickle handles before it consults any hook."""
 
+program_serializers: dict[type, Callable[[Any], Any]] = {}
+"""The reducers from `register_serializer`, without those that Ray's libraries install in each process."""
+
 
 def register_serializer(cls: type, *, serializer: Callable[[Any], Any], deserializer: Callable[[Any], Any]) -> None:
     """Sends objects of exactly this type as `serializer(object)`. The receiver applies `deserializer` to that.
@@ -32,12 +35,13 @@ def register_serializer(cls: type, *, serializer: Callable[[Any], Any], deserial
             raise TypeError(f"{name} must be a function, not {type(function).__name__}")
     if cls in _FIXED:
         raise ValueError(f"{cls.__name__} cannot have a custom serializer: make a subclass, and register that")
-    registered[cls] = lambda value: (deserializer, (serializer(value),))
+    registered[cls] = program_serializers[cls] = lambda value: (deserializer, (serializer(value),))
 
 
 def deregister_serializer(cls: type) -> None:
     """Removes the serializer registered for this type, if any."""
     registered.pop(cls, None)
+    program_serializers.pop(cls, None)
 
 
 class FailureTuple:

@@ -220,3 +220,32 @@ def test_a_consumer_that_has_died_takes_no_item() -> None:
     q.qsize()
     q.put("item")
     assert q.get(timeout=10) == "item"
+
+
+def test_an_item_with_a_registered_serializer_reaches_its_consumer() -> None:
+    class Connection:
+        def __init__(self, address):
+            self.address = address
+            self.lock = threading.Lock()
+
+    ftray.util.register_serializer(Connection, serializer=lambda each: each.address, deserializer=Connection)
+    try:
+        q = Queue()
+        q.put(Connection("db"))
+        assert q.get(timeout=20).address == "db"
+    finally:
+        ftray.util.deregister_serializer(Connection)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_an_interrupted_get_of_a_batch_takes_no_item(durable, monkeypatch) -> None:
+    def interrupt(refs):
+        ftray.wait(refs)
+        raise KeyboardInterrupt
+
+    q = Queue(durable=durable)
+    q.put_nowait_batch([0, 1, 2])
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("ftray.util.queue.wait", interrupt)
+        q.get_nowait_batch(2)
+    assert q.get_nowait_batch(3) == [0, 1, 2]
