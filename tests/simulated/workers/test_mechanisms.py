@@ -26,6 +26,7 @@ from ftray.sim.cluster.runner import simulate
 from ftray.sim.cluster.scenario import Layout
 from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+from ftray.util.queue import Queue
 from ftray.wire.domains import MARKET_LABEL
 from ftray.worker.core import get_core
 
@@ -260,6 +261,21 @@ def folds_of_which_one_is_kept(cluster, effects):
         results.append(ftray.get(total.remote(effects, *folds, seconds=0.5)))
         kept.append(held_out)
     return [*results, ftray.get(total.remote(effects, *kept))], bool(get_core().trimming.containers.known)
+
+
+@turned_off_by("open_queue_channels")
+def items_through_a_short_queue(cluster, effects):
+    @ftray.remote
+    def produce(queue):
+        for number in range(100):
+            queue.put((number, bytes(BLOCK if number == 30 else 1)))
+            effects.add("put", number)
+
+    queue = Queue(maxsize=3)
+    done = produce.remote(queue)
+    results = [queue.get() for _ in range(100)]
+    ftray.get(done)
+    return results, queue._channel._number > 0
 
 
 @turned_off_by("collect_garbage")
