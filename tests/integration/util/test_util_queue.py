@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
+import textwrap
 import threading
 from typing import Any
 
 import pytest
-from support.processes import Driver
+from support.processes import Driver, run_driver
 
 import ftray
 from ftray import exceptions
@@ -220,3 +221,130 @@ def test_a_consumer_that_has_died_takes_no_item() -> None:
     q.qsize()
     q.put("item")
     assert q.get(timeout=10) == "item"
+
+
+# --- channels ---------------------------------------------------------------------------------------------------------
+
+CHANNEL_PRELUDE = """
+import fcntl, termios
+from pathlib import Path
+from support.processes import freeze, wait_until
+from ftray.util.queue import Queue
+from ftray.util.queue_channel import CALLS_BEFORE_OPENING
+
+def pass_items(q, count):
+    for number in range(count):
+        q.put(number)
+        assert q.get() == number
+
+def pid_of(q):
+    return ftray.get(q.actor.__ftray_call__.remote(lambda _: os.getpid()))
+
+def interrupt_next_request(q, error, before_raising=lambda: None):
+    "The actor must be frozen, so that the request stays in the socket."
+    handled = []
+
+    def handle(signum, frame):
+        if not handled:
+            handled.append(signum)
+            before_raising()
+            raise error
+
+    def is_sent():
+        return fcntl.ioctl(q._channel._socket, termios.TIOCOUTQ, bytes(4)) != bytes(4)
+
+    def signal_again():
+        # Python misses a signal that arrives just before a system call blocks.
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        return handled
+
+    def run():
+        wait_until(is_sent)
+        wait_until(signal_again)
+
+    signal.signal(signal.SIGUSR1, handle)
+    thread = threading.Thread(target=run)
+    thread.start()
+    return thread
+"""
+
+
+def run_with_channels(code):
+    run_driver(CHANNEL_PRELUDE + textwrap.dedent(code)).close()
+
+
+def test_a_handler_that_raises_in_a_channels_get_loses_doubles_and_reorders_no_item():
+    run_with_channels("""
+    ftray.init(num_cpus=1)
+    q = Queue(maxsize=3)
+    pass_items(q, CALLS_BEFORE_OPENING)
+    pid = pid_of(q)
+    for error in (KeyboardInterrupt, ValueError, TimeoutError):  # The last is an OSError, like a socket's errors.
+        for present in (0, 1, 3):
+            q.put_nowait_batch(range(present))
+            freeze(pid)
+            thread = interrupt_next_request(q, error)
+            try:
+                say("not interrupted:", q.get())
+                sys.exit(1)
+            except error:
+                thread.join()
+            os.kill(pid, signal.SIGCONT)
+            q.put_nowait_batch(range(present, 3))
+            requests = q._channel._number
+            assert [q.get_nowait() for _ in range(3)] == [0, 1, 2], (error, present)
+            assert q._channel._number == requests + 3
+            assert q.empty(), (error, present)
+    ftray.shutdown()
+    """)
+
+
+@pytest.mark.xfail(reason="`HandleEnd._exchange` takes the OSError of an unwrapped handler for the actor's death")
+@pytest.mark.parametrize("operation", ["q.put(2)", "q.get()"])
+def test_a_handler_interrupts_a_request_in_a_session_that_another_thread_has_started(operation):
+    run_with_channels(f"""
+    starter = threading.Thread(target=lambda: ftray.init(num_cpus=1))
+    starter.start()
+    starter.join()
+    q = Queue()
+    pass_items(q, CALLS_BEFORE_OPENING)
+    q.put_nowait_batch([0, 1])
+    pid = pid_of(q)
+    freeze(pid)
+    thread = interrupt_next_request(q, TimeoutError, lambda: os.kill(pid, signal.SIGCONT))
+    try:
+        outcome = {operation}
+    except TimeoutError:
+        outcome = "interrupted"
+    thread.join()
+    items = [q.get() for _ in range(q.qsize())]
+    ftray.shutdown()
+    assert outcome == "interrupted" and items in ([0, 1], [0, 1, 2]), (outcome, items)
+    """)
+
+
+def test_a_busy_handle_makes_no_actor_calls_and_leaves_no_socket_file():
+    run_with_channels("""
+    session = ftray.init(num_cpus=1)
+    q = Queue()
+    pass_items(q, CALLS_BEFORE_OPENING)
+    path = Path(q._channel._socket.getsockname())
+    assert path.is_relative_to(session.session_dir) and not list(path.parent.glob("q-*"))
+
+    def count_calls(actor):
+        actor.calls = 0
+        sys.setprofile(lambda frame, event, _: note(actor, frame.f_code.co_qualname, event))
+
+    def note(actor, name, event):
+        actor.calls += event == "call" and name.startswith("_QueueActor.")
+
+    def calls():
+        return ftray.get(q.actor.__ftray_call__.remote(lambda actor: actor.calls))
+
+    ftray.get(q.actor.__ftray_call__.remote(count_calls))
+    pass_items(q, 200)
+    assert calls() == 0
+    assert q.empty()
+    assert calls() == 1
+    ftray.shutdown()
+    """)
