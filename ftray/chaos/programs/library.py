@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from ftray.chaos.programs import accounts, billing, drills, shuffles, surveys
+from ftray.chaos.programs import accounts, billing, drills, relays, shuffles, surveys
 
 IMPORTS = """\
 import asyncio  #? async
-import contextlib  #? own_group
+import contextlib  #? contextlib
 import itertools  #? endless
 import random  #? shuffles
 import time  #? sleep
@@ -29,6 +29,7 @@ from ftray.util import get_placement_group  #? own_group
 from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
 from ftray.util.multiprocessing import Pool  #? surveys
+from ftray.util.queue import Empty, Full  #? relays
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
 from ftray.worker.core import get_core  #? drills
@@ -167,6 +168,7 @@ def pass_box(step, box, padding=0):
     "billing": billing.SOURCE,
     "shuffles": shuffles.SOURCE,
     "surveys": surveys.SOURCE,
+    "relays": relays.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import NamedTuple, assert_never
 
-from ftray.chaos.programs import accounts, billing, drills, library, shuffles, surveys
+from ftray.chaos.programs import accounts, billing, drills, library, relays, shuffles, surveys
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.ledger import is_reading
@@ -52,7 +52,8 @@ def render(program: Program) -> str:
     for step in filter(is_reading, program.steps):
         text = balances_text(accounts.expected_balances(program, step)) if isinstance(step, s.Audit) else "a statement"
         allowed.append(f"    {step.id}: {[text]},")
-    allowed += [f"    {x.id}: {['history']}," for x in program.steps if isinstance(x, s.Drill | s.Shuffle | s.Survey)]
+    self_contained = [step for step in program.steps if isinstance(step, s.Drill | s.Shuffle | s.Survey | s.Relay)]
+    allowed += [f"    {step.id}: {['history']}," for step in self_contained]
     cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
     config = {"inline_bytes_max": shape.inline_bytes}
     if shape.lineage_bytes:
@@ -166,6 +167,9 @@ class _Renderer:
             case s.Survey():
                 self._features.update(("surveys", "sleep"))
                 yield surveys.line_of(step)
+            case s.Relay():
+                self._features.update(("relays", "queue", "affinity", "contextlib", "sleep"))
+                yield relays.line_of(step)
             case s.Shuffle():
                 self._features.update(("shuffles", "sleep"))
                 yield shuffles.line_of(step, self._program.shape)
@@ -302,7 +306,7 @@ class _Renderer:
         self._features.add(actor.style)
         args = [str(actor.id), *self._args(actor)]
         if actor.own_group:
-            self._features.update(("group", "own_group"))
+            self._features.update(("group", "own_group", "contextlib"))
             args.append(f'bundle={{"{self._program.shape.scarce}": 1}}')
         default = -1 if actor.durable else 0
         calls = [step for step in self._program.steps if isinstance(step, s.Call) and step.actor == actor.defines[0]]

@@ -18,6 +18,7 @@ _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
     s.Transfer: [{"receipts": "drop"}, {"sleep_ms": 0}, {"background": False}],
     s.Shuffle: [{"mappers": 1}, {"stages": 1}, {"listed": False}, {"reduced_padding": 0}, {"dealer": "returns"}],
     s.Survey: [{"count": 2, "odd": 0}, {"padding": 0}, {"sleep_ms": 0}, {"raises": False}, {"workers": 1}],
+    s.Relay: [{"padding": 0}, {"sleep_ms": 0}, {"maxsize": 0}, {"aims_at_queue": False}],
     s.Payroll: [{"count": 2}, {"padding": 0}, {"wrap": "none"}, {"maker": "task"}, {"stamped": False}],
     s.Backlog: [{"count": 2}, {"padding": 0}, {"wrap": "list"}, {"style": "plain"}],
     s.Billing: [

@@ -473,6 +473,40 @@ class Survey(_Step, frozen=True):
     """The workers have a slow initializer."""
 
 
+RelayRole = Literal["producer", "consumer", "none"]
+
+
+class Relay(_Step, frozen=True):
+    """Each producer passes `count` items through an ordinary queue (`relays.py`). Node 0 is the driver's."""
+
+    count: int = 60
+    home: int = 0
+    """The queue's node."""
+    producers: tuple[int, ...] = (0,)
+    """The node of each task that produces."""
+    consumers: tuple[int, ...] = (0,)
+    """The node of each task that consumes."""
+    role: RelayRole = "none"
+    """The driver's role while these tasks run."""
+    maxsize: int = 0
+    padding: int = 0
+    large_at: int = 0
+    """The index of a producer's first item with `padding`. Every 80th item after it has that too."""
+    sleep_ms: int = 0
+    """The length of the tasks' occasional pauses."""
+    aim: int = 0
+    """The task that reports the step's run, at which a fault is aimed. Producers are counted first."""
+    aim_at: int = 0
+    """The index of the item at which that task reports."""
+    aims_at_queue: bool = False
+    """That task has the queue's actor report instead."""
+
+    @property
+    def children(self) -> range:
+        """Consumers report their items with this id."""
+        return range(self.id + 1, self.id + 2)
+
+
 Drill = Payroll | Backlog | Billing
 
 
@@ -506,6 +540,7 @@ Step = (
     | Drill
     | Shuffle
     | Survey
+    | Relay
 )
 
 

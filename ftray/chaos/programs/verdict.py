@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from ftray.chaos.programs import drills, shuffles, surveys
+from ftray.chaos.programs import drills, relays, shuffles, surveys
 from ftray.chaos.programs.durable_histories import DurableHistories
 from ftray.chaos.programs.expectations import NO_RAYLET, Expectations, Expected
 from ftray.chaos.programs.ledger import Ledger, Reading, is_reading
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from ftray.chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Shuffle, Step, Survey
+from ftray.chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Relay, Shuffle, Step, Survey
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -106,6 +106,9 @@ class _Case:
                 continue
             if isinstance(read, Survey):
                 yield from surveys.check(read, outcome, self._faults)
+                continue
+            if isinstance(read, Relay):
+                yield from relays.check(read, outcome, self._runs, self._faults)
                 continue
             assert isinstance(read, Read)
             expected = Expected() if seen.issuperset(read.refs) else expectations[step]

@@ -56,7 +56,7 @@ MASS_LOSSES = {Kind.KILL_NODES: 4, Kind.KILL_GROUP: 2, Kind.PREEMPT_NODES: 2, Ki
 AT_SHUFFLES = {
     Kind.KILL_NODE: 8, Kind.KILL_WORKER: 2, Kind.POWER_LOSS: 1, Kind.OUTAGE: 1.5, Kind.FREEZE_NODE: 1, Kind.DRAIN: 1,
 }  # fmt: skip
-AT_SURVEYS = {**AT_SHUFFLES, Kind.KILL_WORKER: 5, Kind.PARTITION: 1}
+AT_LAST_STEPS = {**AT_SHUFFLES, Kind.KILL_WORKER: 5, Kind.PARTITION: 1}
 AT_SAVES = {
     Kind.KILL_WORKER: 3, Kind.KILL_NODE: 2, Kind.POWER_LOSS: 1, Kind.FREEZE_NODE: 4, Kind.OUTAGE: 4, Kind.PARTITION: 2,
     Kind.HOLD: 1, Kind.DRAIN: 1,
@@ -165,15 +165,15 @@ def add_faults_at_shuffle(
     return (*faults, aimed, *later)
 
 
-def add_faults_at_survey(
-    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+def add_fault_at_last_step(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str], delays_ms: tuple[float, float]
 ) -> tuple[Fault, ...]:
-    """One fault hits the process that reports for the program's last step, before or just after its reply."""
-    weights = {kind: AT_SURVEYS[kind] for group in groups for kind in GROUPS[group] if kind in AT_SURVEYS}
+    """One fault hits the process that reports for the program's last step, after a delay in this range."""
+    weights = {kind: AT_LAST_STEPS[kind] for group in groups for kind in GROUPS[group] if kind in AT_LAST_STEPS}
     if not weights:
         return faults
     (kind,) = rng.choices(list(weights), list(weights.values()))
-    delay_ms = log_uniform(rng, 0.05, 30.0)
+    delay_ms = log_uniform(rng, *delays_ms)
     return (*faults, Fault(kind, "run", program.steps[-1].id, delay_ms, duration_ms=_draw_duration(rng, kind)))
 
 

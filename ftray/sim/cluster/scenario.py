@@ -31,6 +31,7 @@ from ftray.chaos.programs import (
 )
 from ftray.chaos.programs.billing import with_billing
 from ftray.chaos.programs.drills import with_drill
+from ftray.chaos.programs.relays import with_relay
 from ftray.chaos.programs.shuffles import with_shuffle
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.chaos.programs.surveys import with_survey
@@ -49,13 +50,17 @@ AT_ACCOUNTS_SHARE = 0.9
 """The share of programs with transfers that get faults that are aimed at accounts. Most of them get no other fault."""
 AT_SAVES_SHARE = 0.7
 AT_DRILL_SHARE = 0.4
+SURVEY_DELAYS_MS = (0.05, 30.0)
+"""The fault comes before or just after the reply to the odd call."""
+RELAY_DELAYS_MS = (0.02, 5.0)
+"""The fault comes while items still flow."""
 MEMORY_PERIOD_MS = 5
 """Most calls would end between two polls of the usual period."""
 SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
-    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3, "survey": 0.12,
+    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3, "survey": 0.12, "relay": 0.1,
 }  # fmt: skip
 """The share of swarm seeds that have each variation."""
 Variations = dict[str, random.Random]
@@ -154,7 +159,10 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         faults = fault_drawing.add_faults_at_shuffle(shuffle, program, faults, choices.groups)
     if survey := varied.get("survey"):
         program = with_survey(survey, program)
-        faults = fault_drawing.add_faults_at_survey(survey, program, faults, choices.groups)
+        faults = fault_drawing.add_fault_at_last_step(survey, program, faults, choices.groups, SURVEY_DELAYS_MS)
+    if relay := varied.get("relay"):
+        program = with_relay(relay, program)
+        faults = fault_drawing.add_fault_at_last_step(relay, program, faults, choices.groups, RELAY_DELAYS_MS)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
 
 

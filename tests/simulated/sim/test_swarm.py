@@ -7,7 +7,20 @@ from msgspec.structs import replace
 
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape, library, render
-from ftray.chaos.programs.steps import Actor, Arg, Backlog, Billing, Call, Drop, Pause, Payroll, Read, Shuffle, Where
+from ftray.chaos.programs.steps import (
+    Actor,
+    Arg,
+    Backlog,
+    Billing,
+    Call,
+    Drop,
+    Pause,
+    Payroll,
+    Read,
+    Relay,
+    Shuffle,
+    Where,
+)
 from ftray.config import config_from
 from ftray.durable.log.similarity import Similarity
 from ftray.memory.node import monitor as memory_monitor
@@ -18,6 +31,7 @@ from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
 from ftray.sim.cluster.settings import EXTREMES
 from ftray.user_input.files import Document
+from ftray.util.queue_channel import _ActorEnd
 from ftray.wire.durable_calls import with_key
 from ftray.worker.core import get_core
 
@@ -260,3 +274,42 @@ def test_checkpointed_charges_are_skipped_only_for_the_same_till(monkeypatch):
     assert times_ms(report, "the driver is restarted") < times_ms(report, "reused 3 of 3")
     monkeypatch.setattr("ftray.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
     assert "has delivered [0, 0], not [0, 1]" in run_scenario(restarted).message
+
+
+# --- relays -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mistake", "symptom"),
+    [
+        (lambda items: items.appendleft(items[0]), "has repeated the items [40]"),
+        (lambda items: items.popleft(), "has lost the items [40]"),
+        (lambda items: items.rotate(-1), "got item 40 after"),
+    ],
+    ids=["repeated", "lost", "reordered"],
+)
+def test_a_relay_finds_a_channel_that_mishandles_one_item(monkeypatch, mistake, symptom):
+    get = _ActorEnd._get
+    pending = [mistake]
+
+    def get_wrongly(end, may_wait):
+        items = end._queue.items
+        if pending and len(items) > 1 and items[0][0] == 40:
+            pending.pop()(items)
+        get(end, may_wait)
+
+    relay = scenario([Relay(1, producers=(), role="producer", maxsize=5, sleep_ms=20)])
+    monkeypatch.setattr(_ActorEnd, "_get", get_wrongly)
+    assert symptom in run_scenario(relay).message
+
+
+@pytest.mark.parametrize(
+    ("kind", "aim", "aims_at_queue"),
+    [("kill_worker", 0, False), ("kill_worker", 1, False), ("kill_worker", 0, True), ("kill_node", 1, False)],
+    ids=["producer", "consumer", "queue", "node"],
+)
+def test_a_relay_ends_after_any_death(kind, aim, aims_at_queue):
+    step = Relay(1, home=1, producers=(1,), consumers=(1,), maxsize=3, aim=aim, aim_at=30, aims_at_queue=aims_at_queue)
+    report = passed(scenario([step], Fault(kind, "run", 1, 0.02, duration_ms=100.0)))
+    (fault_ms,) = times_ms(report, f"FAULT {kind}")
+    assert 20 < sum(received_ms < fault_ms for received_ms in times_ms(report, "starts step 2")) < step.count
