@@ -471,6 +471,8 @@ class Survey(_Step, frozen=True):
     workers: int = 1
     prepares: bool = False
     """The workers have a slow initializer."""
+    stops: bool = False
+    """With `raises`, the exception is StopIteration."""
 
 
 RelayRole = Literal["producer", "consumer", "none"]

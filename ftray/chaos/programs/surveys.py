@@ -4,7 +4,7 @@ Role: logic; the source of randomness is an argument.
 
 The calls are short enough to travel in bundles. One of them is odd: it raises, is slow, or has a large result, and so
 ends its bundle. Faults are aimed at that call, or at a slow initializer. The step's result is the numbers from 0 to
-`count - 1`.
+`count - 1`. If the odd call raises StopIteration, `imap` must raise RuntimeError in its place, and then continue.
 """
 
 from __future__ import annotations
@@ -36,18 +36,25 @@ def answer(question):
     report(step)
     time.sleep(sleep)
     if raises:
-        raise ZeroDivisionError(number)
+        raise raises(number)
     return number, bytes(size)
 
 
-def number_from(get):
-    try:
-        return get()[0]
-    except ZeroDivisionError as error:
-        return error.args[0]
-
-
 def survey(step, count, odd, size, sleep, raises, interface, workers, prepares):
+    is_replaced = raises is StopIteration and interface.startswith("imap")
+
+    def number_from(get):
+        try:
+            return get()[0]
+        except (ZeroDivisionError, StopIteration) as error:
+            if type(error) is StopIteration and (is_replaced or not error.args):
+                raise AssertionError("the results have ended early") from error
+            return error.args[0]
+        except RuntimeError as error:
+            if not (is_replaced and "raised StopIteration" in str(error)):
+                raise
+            return odd
+
     questions = list(range(count))
     questions[odd] = (step, odd, size, sleep, raises)
     if interface == "executor":
@@ -78,7 +85,8 @@ def with_survey(rng: Random, program: s.Program) -> s.Program:
         odd=rng.randrange(count),
         padding=rng.choice((0, program.shape.inline_bytes + 1_000)),
         sleep_ms=rng.choice((0, 0, 10, 200)),
-        raises=rng.random() < 0.25,
+        raises=(chance := rng.random()) < 0.25,
+        stops=chance < 0.12,
         interface=interface,
         workers=rng.choice((1, 1, 2, 3, 8)),
         prepares=rng.random() < 0.25,
@@ -87,7 +95,8 @@ def with_survey(rng: Random, program: s.Program) -> s.Program:
 
 
 def line_of(step: s.Survey) -> str:
-    odd = f"odd={step.odd}, size={step.padding}, sleep={step.sleep_ms / 1000}, raises={step.raises}"
+    error = "StopIteration" if step.stops else "ZeroDivisionError"
+    odd = f"odd={step.odd}, size={step.padding}, sleep={step.sleep_ms / 1000}, raises={error if step.raises else None}"
     how = f'count={step.count}, {odd}, interface="{step.interface}", workers={step.workers}, prepares={step.prepares}'
     return f"probe.read({step.id}, lambda: survey({step.id}, {how}))"
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import pytest
 from msgspec.structs import replace
 
@@ -16,9 +18,11 @@ from ftray.chaos.programs.steps import (
     Drop,
     Pause,
     Payroll,
+    PoolInterface,
     Read,
     Relay,
     Shuffle,
+    Survey,
     Where,
 )
 from ftray.config import config_from
@@ -274,6 +278,15 @@ def test_checkpointed_charges_are_skipped_only_for_the_same_till(monkeypatch):
     assert times_ms(report, "the driver is restarted") < times_ms(report, "reused 3 of 3")
     monkeypatch.setattr("ftray.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
     assert "has delivered [0, 0], not [0, 1]" in run_scenario(restarted).message
+
+
+# --- surveys ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("interface", get_args(PoolInterface))
+def test_a_call_that_raises_stop_iteration_costs_a_survey_no_result(interface):
+    count = 5 if interface == "apply" else 60
+    passed(scenario([Survey(1, count, odd=count - 3, raises=True, stops=True, interface=interface)]))
 
 
 # --- relays -----------------------------------------------------------------------------------------------------------
