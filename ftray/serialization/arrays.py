@@ -64,7 +64,7 @@ _known: dict[bytes, _Layout] = {}
 """By their `head`."""
 _NO_LAYOUT = _Layout(b"no array", None, (), None, "C", 0)
 _latest = [_NO_LAYOUT]
-"""Its one item is the layout that was used last."""
+"""The layout that was used last is the one item of this list."""
 
 
 def _buffer_start(data: bytes | memoryview) -> int:

@@ -34,7 +34,7 @@ one_node = simulated(nodes=0, driver_cpus=2)
 
 
 class Routes:
-    """Records the requests and calls that `put`, `get` and `get_nowait_batch` make. All simulated processes share the patched classes."""
+    """Records the requests and calls of `put`, `get` and `get_nowait_batch`, in all simulated processes."""
 
     def __init__(self):
         self._taken = []
