@@ -83,9 +83,11 @@ def test_a_rerun_may_start_without_the_progress_of_one_that_was_abandoned():
         Fault(FaultKind.OUTAGE, after="pause", step=3, duration_ms=3_500),
         Fault(FaultKind.KILL_NODES, after="pause", step=6),
     )
-    scenario = Scenario(seed=0, layout=Layout(), faults=faults, program=Program(Shape(nodes=2), steps))
-    report = run_scenario(scenario)
-    assert report.ok, report.message
-    log = "\n".join(report.log)
-    assert "attempt 1 (counts): saved" in log
-    assert re.search(r"attempt 2 \(counts\): loaded $", log, re.MULTILINE), "the second rerun starts with no progress"
+    logs = []
+    for seed in range(4):  # In some schedules the driver's node relays the result and keeps a copy, so none is lost.
+        scenario = Scenario(seed=seed, layout=Layout(), faults=faults, program=Program(Shape(nodes=2), steps))
+        report = run_scenario(scenario)
+        assert report.ok, report.message
+        logs.append("\n".join(report.log))
+    assert all("attempt 1 (counts): saved" in log for log in logs)
+    assert any(re.search(r"attempt 2 \(counts\): loaded $", log, re.MULTILINE) for log in logs), "no second rerun"
