@@ -43,8 +43,9 @@ SHARE: Final = 0.6
 """Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""
 SOURCE_SHARE: Final = 0.45
 """A source goes on until the request to pause has reached it."""
-MINOR_SHARE: Final = 0.2
-"""This share of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
+MINOR_SHARE: Final = 0.1
+"""This share of the stores is divided among the pipelines. Each may use its part whatever the others hold, so the sum
+with `SHARE` must stay below the point at which spilling begins."""
 SPILL_BYTES_PER_US: Final = 100
 """A task is *quick* if it takes less time than spilling its data at this rate."""
 REMEMBERED_MAX: Final = 64

@@ -204,11 +204,10 @@ def test_nor_does_it_on_several_nodes(cluster, name):
 
 
 @simulated(nodes=2, cpus=1, store_bytes=2 * STORE, seeds=range(3))
-def test_slow_actors_on_several_nodes_spill_at_most_three_blocks(cluster):
-    """Some schedules spill a few of the 144 blocks, and others none."""
+def test_slow_actors_on_several_nodes_spill_nothing(cluster):
     for refs, expected in [slow_actor() for _ in range(3)]:
         assert get(refs) == expected
-    assert spilled(cluster) < 4 * BLOCK
+    assert spilled(cluster) == 0
 
 
 @small_store
