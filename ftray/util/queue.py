@@ -26,7 +26,7 @@ from ftray.api.calls.options import check_integer
 from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
-from ftray.exceptions import ActorDiedError, FtrayError, SerializationError
+from ftray.exceptions import ActorDiedError, FtrayError, SerializationError, ended_on_purpose
 from ftray.ids import TASK_ID_BYTES
 from ftray.serialization.pickler import registered
 from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
@@ -330,7 +330,7 @@ def _item(answer: Any) -> Any:
 
 
 def _shut_down() -> ActorDiedError:
-    return ActorDiedError("the queue was shut down; make a new one", class_name="Queue")
+    return ended_on_purpose("the queue was shut down; make a new one", class_name="Queue")
 
 
 class _QueueActor:

@@ -22,6 +22,7 @@ from ftray.exceptions import (
     RuntimeEnvSetupError,
     TaskError,
     also,
+    ended_on_purpose,
 )
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.tables import ActorRecord, DeathKind
@@ -143,4 +144,6 @@ def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
     reason = cause.reason if cause is not None and cause.reason else str(record.kind).replace("_", " ")
     if record.kind == DeathKind.EXITED:
         reason = EXITED + reason
+    if record.kind in (DeathKind.EXITED, DeathKind.KILLED):
+        return ended_on_purpose(reason, actor_id=actor_id, class_name=calls.name)
     return ActorDiedError(reason, actor_id=actor_id, class_name=calls.name)

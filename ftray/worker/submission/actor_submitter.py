@@ -16,7 +16,13 @@ from typing import Any
 
 from ftray import system
 from ftray.durable.caller.receipts import Receipts
-from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
+from ftray.exceptions import (
+    ActorDiedError,
+    ActorUnavailableError,
+    GcsUnavailableError,
+    PendingCallsLimitExceeded,
+    ended_on_purpose,
+)
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
@@ -218,7 +224,7 @@ class ActorSubmitter:
 
     def _mark_killed(self, actor_id: bytes) -> None:
         name = self.calls[actor_id].name
-        self.mark_dead(actor_id, ActorDiedError(KILLED, actor_id=actor_id.hex(), class_name=name))
+        self.mark_dead(actor_id, ended_on_purpose(KILLED, actor_id=actor_id.hex(), class_name=name))
         self._runtime.flush()
 
     # --- calls -------------------------------------------------------------------------------------------------------

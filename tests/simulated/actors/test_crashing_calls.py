@@ -12,7 +12,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray import system
-from ftray.exceptions import ActorUnavailableError, TaskCancelledError
+from ftray.exceptions import ActorDiedError, ActorUnavailableError, TaskCancelledError
 
 
 def note(path, item):
@@ -159,3 +159,23 @@ def test_a_call_that_is_held_behind_a_retry_can_be_cancelled(cluster, tmp_path):
         ftray.get(held, timeout=1)
     assert failed_among({0: bad}) == [0]
     assert starts(tmp_path / "log") == [0, 0]
+
+
+@simulated(nodes=1)
+def test_only_the_error_of_a_crash_advises_restarts(cluster):
+    @ftray.remote(num_cpus=0)
+    class Actor:
+        def run(self, function=int):
+            function()
+
+    def error_after(end):
+        actor = Actor.remote()
+        ftray.get(actor.run.remote())
+        end(actor)
+        with pytest.raises(ActorDiedError) as raised:
+            ftray.get(actor.run.remote())
+        return str(raised.value)
+
+    assert "is not restarted" in error_after(ftray.kill)
+    assert "is not restarted" in error_after(lambda actor: actor.run.remote(ftray.exit_actor))
+    assert "max_restarts" in error_after(lambda actor: actor.run.remote(lambda: system.exit_now(1)))
