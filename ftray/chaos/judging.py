@@ -21,6 +21,8 @@ BEGUN_MS = 1_000.0
 but the fault phase starts only when the harness is notified of that."""
 CHANCE = 0.001
 """How often a kind of fault whose median just meets its budget may fail. It takes ten recoveries to fail."""
+OVERRUN_S_MAX = 1.0
+"""How much longer than planned a fault may last before the report says so."""
 DESCRIPTORS_MORE = 50
 """The allowed growth in open files. Connections to workers come and go."""
 
@@ -131,7 +133,7 @@ def deaths(suite: Suite, run: Run) -> Check:
         return Check("deaths", "failed", f"{count} nodes were declared dead; expected at least {least}")
     if most is not None and count > most:
         text = f"{count} nodes were declared dead; expected at most {most}"
-        return checked("deaths", "", text, lines)
+        return checked("deaths", "", text, lines + _overlong_faults(suite, run))
     wrong = [line for death, line in zip(run.deaths, lines, strict=True) if not run.explains(death)]
     if count < least and not wrong:
         text = f"{count} nodes were declared dead, not {least}: the cuts ended within the heartbeat timeout"
@@ -139,6 +141,20 @@ def deaths(suite: Suite, run: Run) -> Check:
         return Check("deaths", "undecided", text, [advice])
     good = f"{count} nodes were declared dead, all hit by faults" if count else "no node was declared dead"
     return checked("deaths", good, "nodes were declared dead that no fault had hit", wrong)
+
+
+def _overlong_faults(suite: Suite, run: Run) -> list[str]:
+    """A line for each fault that has lasted much longer than planned, and may have caused a death only for that."""
+    lines = []
+    for fault in run.faults:
+        spec = suite.fault[fault.line]
+        if spec.fault_kind.lasts and fault.at_ms is not None and fault.until_ms is not None:
+            if (lasted_s := (fault.until_ms - fault.at_ms) / 1000) > spec.for_s + OVERRUN_S_MAX:
+                lines.append(
+                    f"{fault.kind} {fault.target} lasted {lasted_s:.1f} s instead of {spec.for_s:g} s, because the "
+                    "harness ended it late: repeat the run on a machine with less load"
+                )
+    return lines
 
 
 def _survivable_cuts(suite: Suite, run: Run) -> int:

@@ -220,3 +220,12 @@ def test_a_cut_within_the_heartbeat_timeout_cannot_show_a_death(for_s: float, co
     """.encode()
     )
     assert judging.deaths(suite, run_with(Fault(0, 0, "cut", "node", 1.0, at_ms=2.0))).verdict == verdict
+
+
+@pytest.mark.parametrize(("until_ms", "count"), [(9_500, 1), (12_600, 2)])
+def test_too_many_deaths_name_a_fault_that_the_harness_has_ended_late(until_ms: float, count: int) -> None:
+    suite = read(b'fault = [{kind = "cut", target = "node", for_s = 8}]\nchecks.given_up_max = 0')
+    run = run_with(Fault(0, 0, "cut", "node", 0, at_ms=1_000, until_ms=until_ms, pids=[5]))
+    run.deaths = [Death(9_000, "node ab", 5, "silent")]
+    details = judging.deaths(suite, run).details
+    assert len(details) == count and (count == 1 or "lasted 11.6 s instead of 8 s" in details[1])
