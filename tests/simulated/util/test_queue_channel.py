@@ -11,6 +11,8 @@ from support.simulation import id_of, simulated
 
 import ftray
 from ftray import system
+from ftray.chaos.programs.relays import ABOVE_CHANNEL_BYTES
+from ftray.config import Config
 from ftray.exceptions import ActorDiedError, SerializationError
 from ftray.util import queue as queue_module
 from ftray.util.queue import Empty, Full, Queue
@@ -446,3 +448,7 @@ def test_a_new_handle_of_an_actor_on_a_node_of_the_previous_release_makes_calls(
     del queue_module._QueueActor.open_channel  # The handle knows the method, but the actor's process does not.
     pass_items(queue)
     assert_only_calls(routes)
+
+
+def test_the_large_items_of_random_programs_are_too_large_for_a_channel_but_inline():
+    assert ITEM_BYTES_MAX < ABOVE_CHANNEL_BYTES < Config().inline_bytes_max
