@@ -75,6 +75,14 @@ def reduced(parts: Any, thing: Any) -> Any:
     return parts
 
 
+def named(thing: Any) -> Any:
+    """A reduction for digests, which cannot be loaded. A function also counts with the values that it has captured."""
+    name = f"{thing.__module__}:{thing.__qualname__}"
+    if type(thing) is not FunctionType:
+        return str, (name,)
+    return str, (name, thing.__code__.co_code), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
+
+
 # --- what inner code uses ---------------------------------------------------------------------------------------------
 
 

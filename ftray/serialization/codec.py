@@ -99,6 +99,8 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
     """Bytes when packed."""
     is_cached: ClassVar[bool] = False
     """Whether readers keep the deserialised value."""
+    has_code: ClassVar[bool] = False
+    """Whether `serialize` has pickled a function or class by value."""
 
     def write_into(
         self, target: memoryview, write_huge: Callable[[int, bytes | memoryview], None] | None = None
@@ -148,6 +150,10 @@ def _with_buffers(inband: bytes, pickle_buffers: list[PickleBuffer], refs: Seque
     for buffer in buffers:
         size += -size % ALIGNMENT_BYTES + buffer.nbytes
     return Serialized(inband, buffers, refs, size)
+
+
+class _SerializedWithCode(Serialized):
+    has_code = True
 
 
 class _CachedSerialized(Serialized):
@@ -312,7 +318,8 @@ def _serialize_general(value: Any) -> Serialized:
         pickler.dump(value)
     finally:
         context.refs = outer
-    return _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
+    made = _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
+    return _SerializedWithCode(made.inband, made.buffers, made.refs, made.size) if pickler.has_code else made
 
 
 def serialize(value: Any, what: str = "value") -> Serialized:

@@ -2,7 +2,10 @@
 
 Role: shell, beside the codec. A digest is the XXH3 of the packed form, so it is the same for a value in a reply, in a
 container and in the store. It leaves out *arbitrary bytes*, which differ between equal values: the padding of
-structured arrays and long doubles, the numbers under a mask, and the random ids of classes that are pickled by value.
+structured arrays and long doubles, and the numbers under a mask.
+
+References have other ids in each attempt, and the pickle of a class or function depends on how its worker got it. Both
+also change the rest of a pickle, so `comparable_form` pickles such a value again without them.
 
 A *sample* covers only some of a large value's bytes, and costs the same for any size. It is for a single node, where no
 value is reconstructed, but a generator may be retried.
@@ -12,52 +15,47 @@ Rejected: hashing a canonical form, as checkpoints do (it walks the value in Pyt
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-from cloudpickle import cloudpickle
 from xxhash import xxh3_64
 
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.pickler import context
-from ftray.wire.values import PARTIAL_MAX, UNCOMPARED
+from ftray.wire.values import PARTIAL_MAX
 
 SAMPLE_WINDOWS = 16
 WINDOW_BYTES = 256
 ARBITRARY_BYTES_FROM = 200
 """No smaller value has arbitrary bytes."""
-CLASS_SEARCH_BYTES = 4096
 LONG_DOUBLE_BYTES = 10
 _MASK_ATTRIBUTE = b"\x8c\x05_mask"
-_CLASSES = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID  # noqa: SLF001 - It has no public form.
-_HEX_TEXT = b"\x8c\x20([0-9a-f]{32})"
+
+
+def comparable_form(value: Any, packed: Serialized) -> Serialized:
+    """The form of a value to give to `digest_of` and `sample_of`. `packed` is the result of `serialize`."""
+    if not (packed.refs or packed.has_code):
+        return packed
+    context.is_for_digest = True
+    try:
+        form = serialize(value)
+    finally:
+        context.is_for_digest = False
+    form.refs = packed.refs
+    return form
 
 
 def digest_of(value: Serialized) -> int:
-    if value.refs:
-        return UNCOMPARED
+    """The digest is partial if the value has references."""
     digest = xxh3_64()
     for chunk in _contents(value):
         digest.update(chunk)
-    return digest.intdigest()
-
-
-def partial_digest_of(value: Any, hash_of: Callable[[Serialized], int] = digest_of) -> int:
-    """The digest of a value without its references, whose ids may differ in each attempt. It pickles the value again,
-    because the references also affect the rest of a pickle."""
-    context.omits_refs = True
-    try:
-        return hash_of(serialize(value)) % PARTIAL_MAX
-    finally:
-        context.omits_refs = False
+    return digest.intdigest() % PARTIAL_MAX if value.refs else digest.intdigest()
 
 
 def sample_of(value: Serialized) -> int:
     """The digest of evenly spaced windows in the value's pickle and in each of its buffers."""
-    if value.refs:
-        return UNCOMPARED
     digest = xxh3_64(seed=value.size)
     for chunk in _contents(value):
         if len(chunk) <= SAMPLE_WINDOWS * WINDOW_BYTES:
@@ -65,31 +63,25 @@ def sample_of(value: Serialized) -> int:
             continue
         for start in range(0, len(chunk), (len(chunk) - WINDOW_BYTES) // SAMPLE_WINDOWS):
             digest.update(chunk[start : start + WINDOW_BYTES])
-    return digest.intdigest()
+    return digest.intdigest() % PARTIAL_MAX if value.refs else digest.intdigest()
 
 
 def has_arbitrary_bytes(value: Serialized) -> bool:
-    return _has_class(value) or any(map(_is_padded, value.buffers)) or bool(_masks(value))
+    """Whether a value's digest is not the hash of its packed form, so that only its worker can compute it."""
+    return value.has_code or any(map(_is_padded, value.buffers)) or bool(_masks(value))
 
 
 def _contents(value: Serialized) -> Iterator[bytes | memoryview]:
     """The chunks of the packed form, without arbitrary bytes."""
     masks = _masks(value)
     for chunk in value.chunks():
-        if chunk is value.inband and _has_class(value):
-            yield re.sub(_HEX_TEXT, lambda text: b"" if text[1].decode() in _CLASSES else text[0], value.inband)
-        elif type(chunk) is memoryview and id(chunk.obj) in masks:
+        if type(chunk) is memoryview and id(chunk.obj) in masks:
             numbers: Any = chunk.obj
             yield from _fields(numbers[~masks[id(numbers)]])
         elif type(chunk) is memoryview and _is_padded(chunk):
             yield from _fields(chunk.obj)
         else:
             yield chunk
-
-
-def _has_class(value: Serialized) -> bool:
-    """Whether a class is pickled by value near the start, where that of the first record is."""
-    return value.inband.find(b"make_class", 0, CLASS_SEARCH_BYTES) >= 0
 
 
 def _is_padded(buffer: memoryview) -> bool:

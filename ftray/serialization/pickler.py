@@ -11,6 +11,7 @@ a context variable (each thread starts with an empty one anyway, and reading it 
 
 from __future__ import annotations
 
+import copy
 import copyreg
 import sys
 import threading
@@ -41,8 +42,8 @@ class _Context(threading.local):
     """References that this thread has pickled out of band; None outside `noting_pinned`."""
     loader: Callable[..., Any] | None = None
     """Creates the references of the value this thread is deserialising."""
-    omits_refs = False
-    """Whether this thread pickles a value only for its digest, in which all references look the same."""
+    is_for_digest = False
+    """Whether this thread pickles a value only for its digest. References are then alike, and code has only names."""
 
 
 context = _Context()
@@ -126,6 +127,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     _data_classes: tuple[type, ...] = ()
     _out_of_band = False
+    has_code = False
+    """Whether a function or class has been pickled by value."""
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
@@ -149,7 +152,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if parts is NotImplemented:  # pickled by name
                 self.modules[module_name_of(obj)] = None
                 return parts
-            return by_value.reduced(parts, obj)
+            self.has_code = True
+            return by_value.named(obj) if context.is_for_digest else by_value.reduced(parts, obj)
         if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:
             return reduce_data(obj, self._out_of_band)
         if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
@@ -160,11 +164,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_memoryview(obj) if obj.format in _VIEW_FORMATS else NotImplemented
         if issubclass(kind, BaseException):
             return _reduce_exception(obj, kind)
-        if kind.__name__ == "ndarray" and is_ndarray(kind) and not obj.flags.forc:
-            # numpy would put a copy into the pickle itself, which would load as writable.
-            return obj.copy().__reduce_ex__(PROTOCOL)
-        if kind.__name__ in _NULLABLE_DTYPES and self._out_of_band and kind.__module__.partition(".")[0] == "pandas":
-            return kind, ()
+        if kind.__name__ == "ndarray" and is_ndarray(kind):
+            if not obj.flags.forc:  # numpy would put a copy into the pickle itself, which would load as writable.
+                return _reduce_array(obj.copy())
+            return NotImplemented if kind in self.dispatch_table else _reduce_array(obj)
+        if kind.__name__ in _PANDAS_TYPES and self._out_of_band and kind.__module__.partition(".")[0] == "pandas":
+            return (kind, ()) if kind.__name__ in _NULLABLE_DTYPES else _reduce_array(obj)
         return NotImplemented
 
 
@@ -200,6 +205,25 @@ _NULLABLE_DTYPES = frozenset(
     ("BooleanDtype", *(f"{kind}{bits}Dtype" for kind in ("Int", "UInt", "Float") for bits in (8, 16, 32, 64)))
 )
 """pandas pickles these with a cache that depends on the process's earlier work, so equal frames would differ."""
+_PANDAS_TYPES = _NULLABLE_DTYPES | {"DatetimeArray", "TimedeltaArray"}
+
+_own_dtypes: dict[tuple[type, Any], Any] = {}
+"""A private copy of each simple dtype that has been pickled."""
+
+
+def _reduce_array(array: Any) -> Any:
+    """Gives arrays of one type the same dtype object. A pickle shows which objects are the same, and whether pandas'
+    arrays share their dtypes depends on its caches. So equal frames would otherwise differ."""
+    parts = array.__reduce_ex__(PROTOCOL)
+    dtype = array.dtype
+    if dtype.kind not in "biufcmMO" or getattr(dtype, "metadata", ()) is not None:
+        return parts
+    key = type(dtype), dtype
+    if (own := _own_dtypes.get(key)) is None:
+        own = _own_dtypes.setdefault(key, copy.copy(dtype))
+    *others, last = parts  # The last part is the state, or else the arguments.
+    return *others, tuple([own if item is dtype else item for item in last])
+
 
 _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
 """Formats that `cast` can restore. Other memoryviews load as bytes."""

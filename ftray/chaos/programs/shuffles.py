@@ -31,9 +31,13 @@ def draw_rows(step, mapper, count, size, seeded):
 
 
 def split_rows(drawn, count):
+    class Record(tuple):  # Its pickle differs in each attempt, but its instances do not.
+        defined_at = time.time()
+
     rows, padding = drawn
     timing = time.time(), bytes(len(padding) // 8)
-    return [*((rows[part::count], padding) for part in range(count)), timing]
+    kind = Record if 0 in rows else tuple  # Only the first mapper has row 0.
+    return [*(kind((rows[part::count], padding)) for part in range(count)), timing]
 
 
 def deal_rows(step, mapper, count, size, seeded):

@@ -34,9 +34,9 @@ from ftray.exceptions import UsageTypeError
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.digests import (
     ARBITRARY_BYTES_FROM,
+    comparable_form,
     digest_of,
     has_arbitrary_bytes,
-    partial_digest_of,
     sample_of,
 )
 from ftray.tasks.streams import Window, item_id
@@ -320,10 +320,9 @@ class GeneratorRunner:
             yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
             if not run.is_compared:
                 yielded.value.digest = UNCOMPARED
-            elif refs:
-                yielded.value.digest = partial_digest_of(item) if runtime.config.compare_attempts else UNCOMPARED
-            elif size >= ARBITRARY_BYTES_FROM and has_arbitrary_bytes(serialized):
-                yielded.value.digest = digest_of(serialized)
+            elif refs or (size >= ARBITRARY_BYTES_FROM and has_arbitrary_bytes(serialized)):
+                is_on = runtime.config.compare_attempts
+                yielded.value.digest = digest_of(comparable_form(item, serialized)) if is_on else UNCOMPARED
         else:
             data = b""
             yielded = self._store(run, index, item, serialized)
@@ -372,11 +371,11 @@ class GeneratorRunner:
         object_id = item_id(message.task_id, message.num_returns, index)
         sample = digest = 0
         if run.is_compared and config.compare_attempts:
-            is_small = serialized.size <= config.inline_bytes_max  # Another attempt may send it inline.
-            hash_of = digest_of if is_small else sample_of
-            sample = partial_digest_of(item, hash_of) if serialized.refs else hash_of(serialized)
+            form = comparable_form(item, serialized)
+            is_small = form.size <= config.inline_bytes_max  # Another attempt may send it inline.
+            sample = digest_of(form) if is_small else sample_of(form)
             if self._objects.needs_digests(message, owner):
-                digest = partial_digest_of(item) if serialized.refs else digest_of(serialized)
+                digest = sample if is_small else digest_of(form)
         value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
         value.digest = digest
         yielded = TaskYield(message.task_id, message.attempt, index, value, *self._objects.store_report())

@@ -16,7 +16,7 @@ from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
 from ftray.ids import return_id, value_id_of
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import digest_of, partial_digest_of
+from ftray.serialization.digests import comparable_form, digest_of, has_arbitrary_bytes
 from ftray.serialization.errors import readable, task_error_payload
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
@@ -50,15 +50,24 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
         raise
 
 
-def _add_digests(written: Any, values: list[Value], is_container: bool) -> None:
-    """Gives the last of `values` the digest of what was written for it. A container also has those of its slices."""
-    if not is_container:
-        values[-1].digest = digest_of(written)
-        return
-    for value, digest in zip(values, written.digests()):
-        if value.kind == SLICE:
-            value.digest = digest
-    values[-1].digest = abs(hash(tuple(value.digest for value in values)))
+def _digests_of_irregular(results: list[Any], packed: list[Serialized]) -> dict[int, int]:
+    """The digests, by index, of the returns whose packed forms may differ although they are equal."""
+    return {
+        index: digest_of(comparable_form(result, serialized))
+        for index, (result, serialized) in enumerate(zip(results, packed))
+        if serialized.refs or has_arbitrary_bytes(serialized)
+    }
+
+
+def _add_digests(values: list[Value], digests: dict[int, int], container: Any) -> None:
+    """Gives the values their `digests`. Other slices get their checksums, and their container is the last value."""
+    for index, digest in digests.items():
+        values[index].digest = digest
+    if container is not None:
+        slices = [(value, checksum) for value, checksum in zip(values, container.checksums()) if value.kind == SLICE]
+        for value, checksum in slices:
+            value.digest = value.digest or checksum
+        values[-1].digest = abs(hash(tuple(value.digest for value, _ in slices)))
 
 
 def split_returns(result: Any, count: int) -> list[Any]:
@@ -119,6 +128,8 @@ class ResultWriter:
             small = size <= SMALL_BYTES or (
                 size <= runtime.config.inline_bytes_max and len(link.out) < BACKLOG_BYTES_MAX
             )
+            if message.attempt and has_arbitrary_bytes(serialized):
+                small = False  # It needs a digest, like several such values below.
             if small and not serialized.refs and not state.last_task:
                 result = None
                 data = serialized.to_bytes()
@@ -147,16 +158,18 @@ class ResultWriter:
                 packed.append(container)
                 del container
         sizes = tuple([serialized.size for serialized in packed if not serialized.refs])
-        if len(sizes) == len(packed) == count and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes:
+        are_inline = len(sizes) == len(packed) == count and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes
+        # An earlier attempt may have stored a value that is inline now.
+        if are_inline and not (message.attempt and any(map(has_arbitrary_bytes, packed))):
             results.clear()
             parts = [serialized.to_bytes() for serialized in packed]
             work_us = int((system.perf_counter() - started) * 1e6)
             reply = TaskReturns(message.task_id, work_us, (), sizes, state.last_task)
             self._replies.send(link, message, reply, b"".join(parts), held)
             return
-        partial_digests = {}
-        if (count > 1 or packed[0].size > limit) and self._objects.needs_digests(message, link.peer):
-            partial_digests = {i: partial_digest_of(results[i]) for i in range(count) if packed[i].refs}
+        may_be_compared = count > 1 or packed[0].size > limit or message.attempt
+        is_compared = may_be_compared and self._objects.needs_digests(message, link.peer)
+        digests = _digests_of_irregular(results, packed) if is_compared else {}
         values: list[Value] = []
         for index, serialized in enumerate(packed):
             refs: tuple[Ref, ...] = ()
@@ -177,10 +190,10 @@ class ResultWriter:
                     self._abandon(message.task_id, values)
                     raise
                 values[-1].refs = refs
-                if self._objects.needs_digests(message, link.peer):
-                    _add_digests(serialized, values, is_container=index == count)
-        for index, digest in partial_digests.items():
-            values[index].digest = digest
+                if is_compared and index < count and index not in digests:
+                    digests[index] = digest_of(serialized)
+        if is_compared:
+            _add_digests(values, digests, packed[count] if len(packed) > count else None)
         if kept:
             with runtime.lock:
                 runtime.process_releases()

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from ftray.serialization.codec import HUGE_BYTES, Serialized
-from ftray.serialization.digests import digest_of, has_arbitrary_bytes
 from ftray.store.containers import checksums_in, container_bytes, parts_of
 from ftray.wire.task_messages import SLICED, SLICES_MIN
 
@@ -29,11 +28,9 @@ class Container(Serialized):
     first_part: bytes = b""
     """The part with the table, once the container has been written."""
 
-    def digests(self) -> list[int]:
-        """The digest of each return. Most are the checksums that the table needs anyway."""
-        checksums = checksums_in(self.first_part or bytes(self.chunks()[0]))
-        pairs = zip(self.returns, checksums)
-        return [digest_of(x) if x and has_arbitrary_bytes(x) else checksum for x, checksum in pairs]
+    def checksums(self) -> Sequence[int]:
+        """The checksum of each return. It is also the digest of a return without arbitrary bytes."""
+        return checksums_in(self.first_part or bytes(self.chunks()[0]))
 
     def _parts(self) -> Iterator[tuple[int, bytes]]:
         return parts_of((b"" if each is None else each.to_bytes() for each in self.returns), len(self.returns))

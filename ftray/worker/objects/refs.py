@@ -164,7 +164,7 @@ class ObjectRef(Generic[R_co]):
         objects = self._objects
         if objects is _NO_SESSION:
             return _unbound, (self._id,)
-        if pickling.omits_refs:
+        if pickling.is_for_digest:
             return tuple, ()
         check_current(self)
         contained = note_ref(self)

@@ -307,6 +307,7 @@ class StreamManager:
         task = record.task
         assert task is not None
         task.forbid_retries()
+        task.is_error_handled = True  # The reader gets `error`, however the attempt ends.
         self.failed(task, error)
 
     def ack_unread(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:

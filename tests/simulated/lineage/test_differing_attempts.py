@@ -87,6 +87,51 @@ def test_a_timing_beside_equal_data_is_no_difference(cluster, count):
     assert get(blocks) == [bytes(LARGE)] * count
 
 
+def record(size=LARGE):
+    """An equal value in each attempt. The pickle of its class differs, as it does between workers with other pasts."""
+
+    class Record(tuple):
+        loaded_in = "worker " * attempt()
+
+    return Record((bytes(size),))
+
+
+@pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
+@simulated(nodes=0)
+def test_equal_records_of_a_class_that_is_sent_by_value_are_no_difference(cluster, count):
+    node = start(cluster)
+    first, *others = ftray.remote(**SPOT, num_returns=count)(lambda: [record() for _ in range(count)]).remote()
+    get(first)
+    lose(cluster, node, *others)
+    assert get(others) == [(bytes(LARGE),)] * (count - 1)
+
+
+@simulated(nodes=0)
+def test_an_equal_small_record_that_was_seen_lets_the_other_return_be_replaced(cluster):
+    node = start(cluster)
+    large, small = ftray.remote(**SPOT, num_returns=2)(lambda: (stamp(), record(0))).remote()
+    get(small)
+    lose(cluster, node, large)
+    assert get(large)[0] == 1
+
+
+@pytest.mark.parametrize("size", [0, LARGE])
+@simulated(nodes=0)
+def test_a_retried_generator_of_equal_records_goes_on(cluster, size):
+    @ftray.remote(**SPOT)
+    def stream():
+        yield record(size)
+        time.sleep(5)
+        yield record(size)
+
+    node = start(cluster)
+    items = stream.remote()
+    first = next(items)
+    get(first)
+    lose(cluster, node, first)
+    assert get(list(items)) == [(bytes(size),)]
+
+
 @pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
 @pytest.mark.parametrize("is_listed", [False, True])
 @simulated(nodes=0)
@@ -292,6 +337,23 @@ def test_a_lost_item_of_a_stream_whose_retry_has_differed_names_that_cause(clust
         time.sleep(10)  # The stopped attempt ends meanwhile.
         with pytest.raises(AttemptsDifferError):
             get(ref)
+
+
+@simulated(nodes=0)
+def test_the_death_of_a_stream_that_has_differed_is_no_unhandled_error(cluster):
+    @ftray.remote(**SPOT)
+    def stream():
+        yield stamp()
+        time.sleep(20)
+
+    node = start(cluster)
+    items = stream.remote()
+    node = lose(cluster, node, first := next(items))
+    with pytest.raises(AttemptsDifferError):
+        get(next(items))
+    lose(cluster, node, first)
+    time.sleep(15)
+    assert not [line for line in cluster.world.sim.log if "Unhandled error" in line]
 
 
 @simulated(nodes=0)

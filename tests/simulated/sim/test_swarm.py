@@ -260,6 +260,14 @@ def test_a_shuffle_loses_rows_unless_attempts_are_compared(dealer):
     assert "has lost the rows" in uncompared.message
 
 
+def test_a_seeded_shuffle_fails_if_digests_cover_the_pickles_of_classes(monkeypatch):
+    steps = [Shuffle(1, padding=110_000, dealer="returns", seeded=True, reads=True)]
+    faulted = scenario(steps, Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0), pause_ms=50.0)
+    passed(faulted)
+    monkeypatch.setattr("ftray.serialization.codec._SerializedWithCode.has_code", False)
+    assert "AttemptsDifferError" in run_scenario(faulted).message
+
+
 @pytest.mark.parametrize("kind", [FaultKind.KILL_DRIVER, FaultKind.KILL_DRIVER_NODE])
 def test_a_restarted_driver_repeats_a_billing(monkeypatch, kind):
     def key_of_this_job(method, key):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 from collections import namedtuple
+from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from ftray.lineage.comparison import digest_in
 from ftray.serialization.codec import deserialize, serialize
-from ftray.serialization.digests import digest_of, sample_of
+from ftray.serialization.digests import comparable_form, digest_of, sample_of
 from ftray.wire.messages import INLINE, Value
 from ftray.wire.task_messages import SLICED
 from ftray.worker.execution.slicing import slice_returns
@@ -20,7 +23,7 @@ def test_a_value_has_one_digest_in_the_store_in_a_reply_and_in_a_container(value
     serialized = serialize(value)
     _, container = slice_returns([serialized], SLICED, 100_000)
     container.write_into(memoryview(bytearray(container.size)))
-    assert [digest_of(serialized)] == [digest_in(Value(INLINE, 0), serialized.to_bytes())] == container.digests()
+    assert digest_of(serialized) == digest_in(Value(INLINE, 0), serialized.to_bytes()) == container.checksums()[0]
 
 
 @pytest.mark.parametrize("digest", [digest_of, sample_of])
@@ -42,11 +45,62 @@ def test_a_digest_covers_each_byte_and_a_sample_notices_another_order():
     assert sample_of(serialize(rows.copy())) == sample_of(serialize(rows)) != sample_of(serialize(np.roll(rows, 1)))
 
 
+def digest_of_value(value):
+    return digest_of(comparable_form(value, serialize(value)))
+
+
 def test_the_id_of_a_class_that_a_task_defines_does_not_count():
     def rows(text):
-        return digest_of(serialize([namedtuple("Row", "checksum")(text * 32)]))
+        return digest_of_value([namedtuple("Row", "checksum")(text * 32)])
 
     assert rows("a") == rows("a") != rows("b")
+
+
+@pytest.mark.parametrize("prefix_bytes", [0, 10_000])
+def test_what_a_worker_has_done_with_a_class_does_not_count(prefix_bytes):
+    @dataclass
+    class Row:
+        number: int
+
+    def rows(number):
+        return digest_of_value([bytes(prefix_bytes), Row(0), Row(number)])
+
+    first = rows(1)
+    Row.cache = {"number": 1}
+    assert first == rows(1) != rows(2)
+
+
+@pytest.mark.parametrize("name", ["f8", "M8[s]", "O"])
+def test_it_does_not_count_which_arrays_share_a_dtype_object(name):
+    def arrays(make_dtype):
+        return digest_of_value(SimpleNamespace(left=np.zeros(3, make_dtype()), right=np.zeros(4, make_dtype())))
+
+    shared = np.dtype(name)
+    assert arrays(lambda: shared) == arrays(lambda: copy.copy(shared))
+
+
+@pytest.mark.parametrize("dtype", ["f4", ">i8", "m8[ms]", "U3", [("x", "i1")], np.dtype("f8", metadata={"unit": "m"})])
+def test_an_array_keeps_its_dtype(dtype):
+    array = np.zeros(3, dtype)
+    loaded = deserialize(serialize(SimpleNamespace(plain=np.zeros(3), array=array)).to_bytes()).array
+    assert (loaded.dtype, loaded.dtype.metadata) == (array.dtype, array.dtype.metadata)
+
+
+def test_records_of_two_classes_differ():
+    assert digest_of_value(namedtuple("Feet", "length")(1)) != digest_of_value(namedtuple("Metres", "length")(1))
+
+
+def test_a_function_counts_with_its_code_and_the_values_that_it_has_captured():
+    def model(weight):
+        def predict(depth):
+            return weight * predict(depth - 1) if depth else 1
+
+        return predict
+
+    assert digest_of_value(model(0.5)) == digest_of_value(model(0.5)) != digest_of_value(model(0.6))
+    assert digest_of_value(lambda x: x + x) != digest_of_value(lambda x: x * x)
+
+
 @pytest.mark.skipif(np.finfo(np.longdouble).nmant != 63, reason="long doubles have no padding here")
 def test_the_padding_of_long_doubles_does_not_count():
     def numbers(garbage, number):
@@ -68,3 +122,19 @@ def test_masked_numbers_and_the_cache_of_their_type_do_not_count():
         return digest_of(serialize(series))
 
     assert column(0, 1) == column(255, 1) != column(0, 2)
+
+
+@pytest.mark.slow
+def test_the_dtypes_that_pandas_has_cached_do_not_count():
+    pandas = pytest.importorskip("pandas")
+    times = pandas.date_range("2020", periods=4)
+    packed = serialize(pandas.DataFrame({"count": range(4), "share": 0.5, "time": times}, index=times)).to_bytes()
+
+    def pieces():
+        frame = deserialize(packed)
+        return [frame.take([2, 1]), frame.tail(2)]
+
+    pandas.core.dtypes.cast._maybe_promote_cached.cache_clear()
+    pandas.core.array_algos.take._get_take_nd_function_cached.cache_clear()
+    assert digest_of_value(pieces()) == digest_of_value(pieces())
+    assert all(map(pandas.DataFrame.equals, deserialize(serialize(pieces()).to_bytes()), pieces()))
