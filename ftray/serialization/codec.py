@@ -51,6 +51,7 @@ from ftray.serialization.pickler import (
     load_ref,
     loading_refs,
     note_ref,
+    reduce_array,
     registered,
     set_default_ref_loader,
 )
@@ -78,6 +79,7 @@ _HEAD_OF_ONE = Struct(f"{_HEAD.format}Q")
 """The head with the length of a single buffer."""
 _SCALARS = frozenset((type(None), bool, int, float, str))
 _PLAIN = _SCALARS | {bytes}
+_CONTAINERS = frozenset((tuple, list, dict))
 _BYTES_LIKE = frozenset((bytes, bytearray))
 _NUMBER_KINDS = frozenset("biufc")
 _NUMPY_BYTES_MIN = 64
@@ -223,6 +225,7 @@ def attempt(value: Any) -> tuple[Exception | None, int]:
 _ndarray: type | None = None
 _numpy_scalars: set[type] = set()
 _numpy_trailer = b""
+_array_reducers: dict[type, Callable[[Any], Any]] = {}
 _array_pickles: dict[tuple[Any, ...], tuple[bytes, int]] = {}
 """The pickle and the packed size of each array layout."""
 
@@ -235,6 +238,7 @@ def _cache_numpy_types(kind: type) -> None:
         return
     _numpy_trailer = trailer_for("numpy")
     if is_ndarray(kind):
+        _array_reducers[kind] = reduce_array
         _ndarray = kind
     elif issubclass(kind, numpy.number) or kind is numpy.bool_:
         _numpy_scalars.add(kind)
@@ -281,9 +285,16 @@ class _OutOfBand:
         return type(self.value), (PickleBuffer(self.value),)
 
 
-def _serialize_plain(value: Any) -> Serialized:
+def _serialize_plain(value: Any, may_hold_arrays: bool = False) -> Serialized:
     buffers: list[PickleBuffer] = []
-    inband = dumps(value, PROTOCOL, buffer_callback=buffers.append)
+    if may_hold_arrays:
+        file = BytesIO()
+        pickler = pickle.Pickler(file, PROTOCOL, buffer_callback=buffers.append)
+        pickler.dispatch_table = _array_reducers
+        pickler.dump(value)
+        inband = file.getvalue()
+    else:
+        inband = dumps(value, PROTOCOL, buffer_callback=buffers.append)
     if _numpy_trailer and _NUMPY_BYTES_MIN <= len(inband) < LARGE_BYTES:  # A large pickle is not worth copying.
         if buffers or inband.find(b"numpy", 0, _NUMPY_SCAN_BYTES) > 0:
             inband += _numpy_trailer
@@ -335,7 +346,12 @@ def serialize(value: Any, what: str = "value") -> Serialized:
         if kind in _BYTES_LIKE and len(value) >= LARGE_BYTES:
             return _serialize_plain(_OutOfBand(value))
         if _is_plain(value, kind):
-            return _serialize_array(value) if kind is _ndarray else _serialize_plain(value)
+            if kind is _ndarray:
+                return _serialize_array(value)
+            if _ndarray is None or kind not in _CONTAINERS:
+                return _serialize_plain(value)
+            items = value.values() if kind is dict else value
+            return _serialize_plain(value, may_hold_arrays=not _PLAIN.issuperset(map(type, items)))
         return _serialize_general(value)
     except (FtrayError, MemoryError):
         raise

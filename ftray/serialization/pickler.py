@@ -166,10 +166,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _reduce_exception(obj, kind)
         if kind.__name__ == "ndarray" and is_ndarray(kind):
             if not obj.flags.forc:  # numpy would put a copy into the pickle itself, which would load as writable.
-                return _reduce_array(obj.copy())
-            return NotImplemented if kind in self.dispatch_table else _reduce_array(obj)
+                return reduce_array(obj.copy())
+            return NotImplemented if kind in self.dispatch_table else reduce_array(obj)
         if kind.__name__ in _PANDAS_TYPES and self._out_of_band and kind.__module__.partition(".")[0] == "pandas":
-            return (kind, ()) if kind.__name__ in _NULLABLE_DTYPES else _reduce_array(obj)
+            return (kind, ()) if kind.__name__ in _NULLABLE_DTYPES else reduce_array(obj)
         return NotImplemented
 
 
@@ -211,7 +211,7 @@ _own_dtypes: dict[tuple[type, Any], Any] = {}
 """A private copy of each simple dtype that has been pickled."""
 
 
-def _reduce_array(array: Any) -> Any:
+def reduce_array(array: Any) -> Any:
     """Gives arrays of one type the same dtype object. A pickle shows which objects are the same, and whether pandas'
     arrays share their dtypes depends on its caches. So equal frames would otherwise differ."""
     parts = array.__reduce_ex__(PROTOCOL)

@@ -71,9 +71,10 @@ def test_what_a_worker_has_done_with_a_class_does_not_count(prefix_bytes):
 
 
 @pytest.mark.parametrize("name", ["f8", "M8[s]", "O"])
-def test_it_does_not_count_which_arrays_share_a_dtype_object(name):
+@pytest.mark.parametrize("holder", [dict, SimpleNamespace])
+def test_it_does_not_count_which_arrays_share_a_dtype_object(name, holder):
     def arrays(make_dtype):
-        return digest_of_value(SimpleNamespace(left=np.zeros(3, make_dtype()), right=np.zeros(4, make_dtype())))
+        return digest_of_value(holder(left=np.zeros(3, make_dtype()), right=np.zeros(4, make_dtype())))
 
     shared = np.dtype(name)
     assert arrays(lambda: shared) == arrays(lambda: copy.copy(shared))
