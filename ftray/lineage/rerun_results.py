@@ -220,6 +220,8 @@ class RerunResults:
         return next((node_id for node_id in nodes if node_id in self._recovery.suspects), b"")
 
     def _refuse(self, task: TaskRecord, needed: Iterable[bytes]) -> None:
+        if task.slices:
+            self._rollback.prepare_withdrawal([task], ())
         for object_id in needed:
             if self._entries[object_id].state is INLINE:
                 self._recovery.withdraw(object_id)

@@ -44,6 +44,11 @@ class Plan(Struct):
     """The digests of the tasks that make freed inputs."""
 
 
+def _has_no_outcome(result: Entry) -> bool:
+    """Whether the owner has failed the result, as after a crash or a cancellation. Its task has then made nothing."""
+    return result.state is FAILED and isinstance(result.value, BaseException)
+
+
 class Rollback:
     def __init__(self, states: ObjectTable, recovery: Reconstruction) -> None:
         self._states = states
@@ -77,11 +82,11 @@ class Rollback:
             if reader_id in plan.readers:
                 continue
             reader = self._uses.tasks[reader_id]
-            failed = [entry.state is FAILED for entry in self._entries_of(reader)]
-            if failed and all(failed) and not reader.readers:
-                continue  # It has made nothing of the value.
-            if any(failed):
-                return False
+            entries = self._entries_of(reader)
+            if entries and all(map(_has_no_outcome, entries)) and not reader.readers:
+                continue
+            if any(entry.state is FAILED for entry in entries):
+                return False  # An exception was made from the value too, and cannot be withdrawn.
             plan.readers[reader_id] = reader
             left += [x for x, read in reader.readers.items() if read]
         return True
@@ -162,9 +167,15 @@ class Rollback:
         is_certain = self._runs[task.task_id].provisional is None
         return is_sibling and is_certain and task.task_id not in done
 
+    def prepare_withdrawal(self, tasks: Sequence[TaskRecord], held: Sequence[bytes]) -> None:
+        """Results of these tasks are about to be withdrawn. A `get` in progress must read them again, and may be
+        waiting for a container that only they hold. So the containers are held until the reruns end, as is `held`."""
+        self._uses.rollbacks += 1
+        containers = (return_id(task.task_id, task.num_returns) for task in tasks if task.slices)
+        self._references.hold_while_rerunning([*(x for x in containers if x in self._entries), *held])
+
     def _apply(self, plan: Plan, holds: bool) -> None:
         recovery = self._recovery
-        self._uses.rollbacks += 1
         self._uses.unlink(plan.readers.values())
         for reader_id, reader in plan.readers.items():
             if (running := self._running(reader_id)) is not None:
@@ -180,9 +191,6 @@ class Rollback:
                 run.forget_earlier_values()
                 recovery.discard_staged(run)
         changed = [x for x in plan.changed if x in self._entries]
-        # A reader may be waiting for a container that only its withdrawn pointers hold.
-        sliced = [x for x in (plan.task, *(reader.task for reader in plan.readers.values())) if x.slices]
-        containers = [x for task in sliced if (x := return_id(task.task_id, task.num_returns)) in self._entries]
-        self._references.hold_while_rerunning([*containers, *changed] if holds else containers)
+        self.prepare_withdrawal([plan.task, *(x.task for x in plan.readers.values())], changed if holds else ())
         for object_id in (*changed, *(x for reader in plan.readers.values() for x in reader.result_ids())):
             recovery.withdraw(object_id)

@@ -146,6 +146,52 @@ def test_unseen_readers_run_again_even_if_their_results_are_small(cluster, count
     assert get([doubled, read.remote(pieces.pop())]) == [2, 1]
 
 
+@pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
+@pytest.mark.parametrize("timeout_s", [None, LIMIT_S])
+@simulated(nodes=0)
+def test_the_owner_gets_an_error_for_a_lost_return_after_it_has_seen_another(cluster, count, timeout_s):
+    node = start(cluster)
+    first, second, *others = deal.options(num_returns=count).remote(count)
+    get(first)
+    lose(cluster, node, second)
+    for ref in (second, *others):
+        with pytest.raises(AttemptsDifferError):
+            ftray.get(ref, timeout=timeout_s)
+
+
+@simulated(nodes=0)
+def test_a_waiting_get_does_not_take_a_refused_slice_from_a_container_that_others_keep(cluster):
+    node = start(cluster)
+    make = ftray.remote(**SPOT, num_returns=8)(lambda: [stamp(), stamp(), *[bytes(LARGE)] * 6])
+    first, second, *equal = make.remote()
+    get(first)
+    lose(cluster, node, second)
+    with pytest.raises(AttemptsDifferError):
+        get(second)
+    assert get(equal) == [bytes(LARGE)] * 6
+
+
+@simulated(nodes=0)
+def test_the_exception_of_a_reader_is_not_combined_with_new_values(cluster):
+    node = start(cluster)
+    left, right = deal.remote()
+    checked = ftray.remote(**STABLE)(lambda piece: 1 / piece[0]).remote(left)
+    lose(cluster, node, checked)
+    outcomes = ftray.get([checked, right], return_exceptions=True)
+    assert isinstance(outcomes[0], ZeroDivisionError) and isinstance(outcomes[1], AttemptsDifferError)
+
+
+@simulated(nodes=0)
+def test_a_cancelled_reader_does_not_prevent_a_replacement(cluster):
+    node = start(cluster)
+    left, right = deal.remote()
+    slow = origin.options(**STABLE).remote(left, 20)
+    time.sleep(5)
+    ftray.cancel(slow)
+    lose(cluster, node, slow)
+    assert get(right)[0] == 1
+
+
 @simulated(nodes=0)
 def test_a_running_reader_starts_again(cluster):
     node = start(cluster)
