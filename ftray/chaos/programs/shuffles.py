@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, get_args
 
+from msgspec.structs import replace
+
 from ftray.chaos.programs import expectations as e
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.records import FaultSummary, Outcome, Violation
@@ -87,8 +89,10 @@ def reducers_of(step, dealer, mappers, count, size, reduced_size, seeded, listed
 
     def reduce_next():
         column = [each.pop(0) for each in pieces]
+        if not stages:
+            return column
         reduced = gather.remote(reduced_size, *([column] if listed else column))
-        return gather.remote(0, reduced) if stages > 1 else reduced
+        return [gather.remote(0, reduced) if stages > 1 else reduced]
 
     pieces = [pieces_of(dealer, step, mapper, count, size, seeded, options) for mapper in range(mappers)]
     return (reduce_next() for _ in range(count))
@@ -104,11 +108,11 @@ def shuffle(step, pause, reads, delegated, **how):
         reducers = iter(ftray.get(owner.remote(step, **how)))
     else:
         reducers = reducers_of(step, **how)
-    first = [next(reducers) for _ in range(how["count"] // 2)]
-    ftray.wait(first, num_returns=len(first), fetch_local=False)
+    first = [ref for _ in range(how["count"] // 2) for ref in next(reducers)]
+    ftray.wait(list(dict.fromkeys(first)), num_returns=len(set(first)), fetch_local=False)
     seen = ftray.get(first) if reads else []
     pause(step)
-    second = list(reducers)
+    second = [ref for refs in reducers for ref in refs]
     return tuple(sorted(row for rows, _ in seen + ftray.get(second if reads else first + second) for row in rows))
 """
 
@@ -132,6 +136,8 @@ def with_shuffle(rng: Random, program: s.Program) -> s.Program:
         reads=rng.random() < 0.3 and (seeded or dealer != "picks"),  # A single value would change, with a warning.
         delegated=rng.random() < 0.3 and (seeded or dealer != "picks"),
     )
+    if rng.random() < 0.25:
+        step = replace(step, stages=0)
     return s.Program(program.shape, (*program.steps, step))
 
 

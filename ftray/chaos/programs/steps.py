@@ -445,6 +445,7 @@ class Shuffle(_Step, frozen=True):
     """How a mapper gives its pieces. With "split" and "picks" it returns one value, which other tasks divide."""
     reduced_padding: int = 0
     stages: int = 1
+    """The number of reducers in a row. With 0 the driver gets the pieces itself."""
     seeded: bool = False
     """The attempts differ only in a timing that no task reads."""
     listed: bool = False

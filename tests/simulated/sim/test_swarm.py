@@ -268,6 +268,14 @@ def test_a_seeded_shuffle_fails_if_digests_cover_the_pickles_of_classes(monkeypa
     assert "AttemptsDifferError" in run_scenario(faulted).message
 
 
+def test_a_driver_that_reads_the_pieces_hangs_if_a_refusal_frees_their_container(monkeypatch):
+    steps = [Shuffle(1, count=8, padding=60_000, stages=0, reads=True)]
+    faulted = scenario(steps, Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0), pause_ms=50.0)
+    passed(faulted)
+    monkeypatch.setattr("ftray.lineage.rollback.Rollback.prepare_withdrawal", lambda *_: None)
+    assert run_scenario(faulted).kind == "liveness"
+
+
 @pytest.mark.parametrize("kind", [FaultKind.KILL_DRIVER, FaultKind.KILL_DRIVER_NODE])
 def test_a_restarted_driver_repeats_a_billing(monkeypatch, kind):
     def key_of_this_job(method, key):
