@@ -17,12 +17,15 @@ if TYPE_CHECKING:
 def load(*names: str) -> ModuleType:
     """Imports modules; returns the last one."""
     collects = gc.isenabled()
+    known_count = len(sys.modules)
     gc.disable()
     try:
         return [import_module(name) for name in names][-1]
     finally:
+        # Freezing resets the collector's counts, so doing it at each `init` would keep the program's garbage for ever.
+        has_imported = len(sys.modules) > known_count
         # Counting visits each frozen object, and a worker has those of all its preloaded libraries.
-        if "ftray.worker.main" not in sys.modules and not gc.get_freeze_count():
+        if has_imported and "ftray.worker.main" not in sys.modules and not gc.get_freeze_count():
             gc.freeze()  # Moves the new objects to the oldest generation, without a pass over them.
             gc.unfreeze()
         if collects:
