@@ -6,7 +6,8 @@ Rules
 - Only paths below the directory are needed, so a role that is limited to that prefix works, and no bucket is created.
 - fsspec's cached listings are not used: they are stale, and `info` scans them.
 - After a refusal the client is replaced, since it keeps its credentials even when their file has been renewed.
-- Outside object stores, a file that may replace another is written under a temporary name.
+- Outside object stores, a file that may replace another is written under a temporary name. Where that takes two
+  renames, an intact file with the same content stays instead, since a job may be reading it.
 """
 
 from __future__ import annotations
@@ -154,7 +155,11 @@ class Url:
             temporary = self._path(temporary_name(name, system.urandom(8)))
             try:
                 _write(fs, temporary, chunks)
-                _rename(fs, temporary, path)
+                if not _rename(fs, temporary, path):
+                    if not is_mutable(name) and _has_content(fs, path, chunks):
+                        fs.rm_file(temporary)
+                    else:
+                        _swap(fs, temporary, path, self._path(temporary_name(name, system.urandom(8))))
             except Exception as error:
                 with suppress(Exception):
                     fs.rm_file(temporary)
@@ -235,17 +240,44 @@ def _stat_of(info: dict[str, Any]) -> Stat:
     return Stat(info.get("size") or 0, int(modified_s * 1e9) if isinstance(modified_s, int | float) else 0)
 
 
-def _rename(fs: Any, source: str, target: str) -> None:
-    """Replaces the target atomically if the back end can. SMB refuses that, and WebHDFS ignores the request."""
+def _rename(fs: Any, source: str, target: str) -> bool:
+    """Returns False if the back end does not replace the target: SMB refuses that, and WebHDFS ignores the request."""
     try:
         fs.mv(source, target)
-        if not fs.exists(source):
-            return
     except OSError as error:
         if not (isinstance(error, FileExistsError) or error.errno == errno.EEXIST):
             raise
-    fs.rm(target)
-    fs.mv(source, target)
+        return False
+    return not fs.exists(source)
+
+
+def _swap(fs: Any, source: str, target: str, aside: str) -> None:
+    """Replaces the target with two renames, and puts it back after a failure."""
+    try:
+        if not (_rename(fs, target, aside) and _rename(fs, source, target)):
+            raise OSError("the server does not rename the file")
+    except Exception:
+        with suppress(Exception):
+            _rename(fs, aside, target)
+        raise
+    finally:
+        with suppress(Exception):
+            if fs.exists(target):
+                fs.rm_file(aside)
+
+
+def _has_content(fs: Any, path: str, chunks: Chunks) -> bool:
+    if fs.size(path) != sum(map(len, chunks)):
+        return False
+    with fs.open(path, "rb") as file:
+        return all(file.read(len(piece)) == bytes(piece) for piece in _pieces(chunks))
+
+
+def _pieces(chunks: Chunks) -> Iterator[memoryview]:
+    for chunk in chunks:
+        view = memoryview(chunk)
+        for start in range(0, len(view), PIECE_BYTES):
+            yield view[start : start + PIECE_BYTES]
 
 
 def _write(fs: Any, path: str, chunks: Chunks) -> None:
@@ -254,10 +286,8 @@ def _write(fs: Any, path: str, chunks: Chunks) -> None:
         return
     file = fs.open(path, "wb")
     try:
-        for chunk in chunks:
-            view = memoryview(chunk)
-            for start in range(0, len(view), PIECE_BYTES):
-                file.write(view[start : start + PIECE_BYTES])
+        for piece in _pieces(chunks):
+            file.write(piece)
         file.close()
     except BaseException:
         with suppress(Exception):
