@@ -21,8 +21,10 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
+from math import inf
 from typing import Any
 
+from ftray import system
 from ftray.ids import PUT_INDEX, RETURN_INDEX, TASK_ID_BYTES
 from ftray.lineage.comparison import Digests
 from ftray.lineage.effects import TaskResubmitter
@@ -165,8 +167,8 @@ class Escapes:
     def before_use(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
         return not self.delays_use(object_ids) or self.batches.wait((), on_held)
 
-    def wait_for_use(self, object_ids: Iterable[bytes]) -> None:
-        self._block(partial(self.before_use, object_ids))
+    def wait_for_use(self, object_ids: Iterable[bytes], timeout_s: float | None) -> bool:
+        return self._block(partial(self.before_use, object_ids), timeout_s)
 
     def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         def record(on_held: Callable[[], None]) -> bool:
@@ -210,15 +212,20 @@ class Escapes:
         """Leaves the records as they are, for a successor to replace."""
         self.is_final = True
 
-    def _block(self, begin: Callable[[Callable[[], None]], bool]) -> None:
+    def _block(self, begin: Callable[[Callable[[], None]], bool], timeout_s: float | None = None) -> bool:
+        """Returns False if the timeout passes first."""
         runtime = self._runtime
         answer = Answer()
+        deadline = inf if timeout_s is None else system.monotonic() + timeout_s
         runtime.check_entry()
         with runtime.lock:
             held = begin(partial(answer.give, None))
             runtime.flush()
         while not held and not runtime.closed:
-            held = block(runtime.reactor, answer.waiter, CLOSED_CHECK_S)
+            if (left_s := deadline - system.monotonic()) <= 0:
+                return False
+            held = block(runtime.reactor, answer.waiter, min(left_s, CLOSED_CHECK_S))
+        return True
 
     def _has_room(self) -> bool:
         limit = min(RECORD_BYTES_MAX, self._runtime.config.frame_bytes_max // 2)

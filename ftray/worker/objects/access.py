@@ -521,22 +521,27 @@ class ObjectAccess(StoreClient):
         load = self._load_outcomes if returns_errors else self._load_all
         values = load(refs, deadline)
         while uses.tasks or uses.unheld or uses.rollbacks != rollbacks:
-            if self.mark_seen([x._id for x in refs], rollbacks):
+            if self.mark_seen([x._id for x in refs], rollbacks, deadline):
                 break
             rollbacks = uses.rollbacks
             values.clear()
             values = load(refs, deadline)
         return values
 
-    def mark_seen(self, object_ids: Sequence[bytes], rollbacks: int) -> bool:
+    def mark_seen(self, object_ids: Sequence[bytes], rollbacks: int, deadline: float | None = None) -> bool:
         """Records that the program gets these values, which were read when `Uses.rollbacks` had this count. Returns
-        False instead if they may have been replaced since. Not under the lock."""
+        False instead if they may have been replaced since. Raises GetTimeoutError. Not under the lock."""
         with self.runtime.lock:
             if self.uses.rollbacks != rollbacks:
                 return False
             self.uses.on_seen(object_ids)
         if self.uses.unheld and self.runtime.escapes is not None:
-            self.runtime.escapes.wait_for_use(object_ids)
+            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
+            if not self.runtime.escapes.wait_for_use(object_ids, left):
+                raise GetTimeoutError(
+                    "the objects are ready, but their use was not recorded on another node in time, as a recovery of "
+                    "this process needs. Nothing is lost: call get again, or check the nodes with `ftray status`"
+                )
         return True
 
     def _load_all(self, refs: Sequence[Any], deadline: float | None) -> list[Any]:

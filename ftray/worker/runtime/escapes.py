@@ -51,8 +51,8 @@ class EscapeRecorder(Protocol):
     def before_use(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
         """True unless that use is delayed. Else `on_held` is called when it may go on."""
 
-    def wait_for_use(self, object_ids: Iterable[bytes]) -> None:
-        """Like `before_use`, and blocks. Not under the lock."""
+    def wait_for_use(self, object_ids: Iterable[bytes], timeout_s: float | None) -> bool:
+        """Like `before_use`, and blocks. False if the timeout passes first. Not under the lock."""
 
     def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         """Like `wait`, for the arguments of a detached actor."""

@@ -9,7 +9,7 @@ from support.simulated.owners import LARGE, Keeper, get, maker_on_new_node, repl
 from support.simulation import simulated
 
 import ftray
-from ftray.exceptions import AttemptsDifferError
+from ftray.exceptions import AttemptsDifferError, GetTimeoutError
 from ftray.succession.logic.batches import REVIEW_MS
 from ftray.worker.core import get_core
 
@@ -91,6 +91,26 @@ def test_a_successor_restarts_an_unfinished_reader(cluster):
     assert (get(right)[0], get(read)[0]) == ("later", "later")
 
 
+def delay_records(_):
+    core = get_core()
+    send = core.escapes._send
+    core.escapes._send = lambda: core.runtime.reactor.call_later(5_000, send)
+
+
+@simulated(nodes=1)
+def test_a_get_times_out_while_its_use_is_being_recorded(cluster):
+    def read(maker):
+        for timeout in (0, 2):
+            with pytest.raises(GetTimeoutError, match="use was not recorded"):
+                ftray.get(maker.pieces[0], timeout=timeout)
+        return ftray.get(maker.pieces[0], timeout=10)[0]
+
+    scene = Scene(cluster)
+    pieces = scene.in_owner(keep_pieces)
+    scene.in_owner(delay_records)
+    assert scene.in_owner(read) == get(pieces[0])[0]
+
+
 USES = {
     "get": lambda piece, keeper: get(piece),
     "task": lambda piece, keeper: ready([restamp.remote(piece)]),
@@ -102,11 +122,6 @@ USES = {
 @pytest.mark.parametrize("use", [*USES, "borrower"])
 @simulated(nodes=1)
 def test_a_use_waits_until_a_successor_would_know_of_it(cluster, use):
-    def delay_records(_):
-        core = get_core()
-        send = core.escapes._send
-        core.escapes._send = lambda: core.runtime.reactor.call_later(5_000, send)
-
     scene = Scene(cluster)
     keeper = Keeper.remote()
     left, right = scene.in_owner(keep_pieces)
