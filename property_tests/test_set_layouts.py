@@ -1,10 +1,13 @@
 """A set in a state with `checkpoint_every` behaves after a load as the saved one does."""
 from __future__ import annotations
 
+import itertools
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftray.durable.pickling import set_layouts
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.durable.pickling.set_layouts import DENSE_OBJECTS_MIN
 
@@ -47,6 +50,25 @@ def test_a_loaded_set_repeats_the_order_of_the_saved_one(kind, before, after):
     board = Board()
     board.apply(kind, before)
     assert reloaded(board).apply(kind, after) == board.apply(kind, after)
+
+
+def test_many_small_sets_repeat_their_order():
+    board = Board()
+    board.sets = [set(x) for count in range(5) for x in itertools.permutations((0, 8, 40, 1, 7, 15), count)]
+    for change in (set.pop, lambda each: each.discard(8), lambda each: each.intersection_update(range(9))):
+        board.sets += [set(each) for each in board.sets[1:160]]
+        list(map(change, board.sets[-159:]))
+
+    def continued(each):
+        return [(each.add(number), list(each)) for number in (4, 16, 3)], each.pop()
+
+    assert list(map(continued, reloaded(board).sets)) == list(map(continued, board.sets))
+
+
+def test_small_sets_without_collisions_get_no_layout():
+    plain = [{number, number + 1, number + 2} for number in range(100)]
+    collided = {0, 8}
+    assert [layout[0] for layout in set_layouts._layouts_of([*plain, collided])] == [collided]
 
 
 def test_a_change_by_setstate_stays():

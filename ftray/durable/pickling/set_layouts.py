@@ -15,7 +15,9 @@ from __future__ import annotations
 import ctypes
 import gc
 import pickle
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
 from itertools import compress
 from typing import Any
 
@@ -34,12 +36,19 @@ _STATIC_BYTE = 2
 _IS_NOT_ZERO = bytes(byte != 0 for byte in range(256))
 _IS_ALL_ONES = bytes(byte == 255 for byte in range(256))
 _SLOTS_MIN = 8
+_HASH_BYTE = _WORD_BYTES if sys.byteorder == "little" else _SLOT_BYTES - 1
+"""The lowest byte of a slot's hash."""
+_HOME = bytes(byte % _SLOTS_MIN for byte in range(256))
+"""By that byte: the slot of a small table that a member takes if it is free."""
+_BATCH_MIN = 16
+"""Fewer sets are quicker to save than to sort out."""
 _FILLER = 0x1B5E_93A7 << 32
 """The number `_FILLER + n` takes slot n of any table. No member is likely to equal one."""
 
 
 class _SetObject(ctypes.Structure):
-    """The start of CPython's `PySetObject`. A slot has a member's address and its hash, which is -1 once removed."""
+    """The start of CPython's `PySetObject`. A slot has a member's address and its hash, which is -1 once removed.
+    A table of `_SLOTS_MIN` slots follows it."""
 
     _fields_ = (
         ("head", ctypes.c_char * object.__basicsize__),
@@ -52,11 +61,18 @@ class _SetObject(ctypes.Structure):
     )
 
 
+_SET_BYTES = ctypes.sizeof(_SetObject) + _SLOTS_MIN * _SLOT_BYTES
+_memory_at = (ctypes.c_char * _SET_BYTES).from_address
+
+
+@lru_cache(maxsize=1)
 def _is_known_interpreter() -> bool:
     probe = set(range(3, 6))
     probe.pop()
     found = _SetObject.from_address(id(probe))
-    return (found.fill, found.used, found.mask, found.hash, found.finger) == (3, 2, _SLOTS_MIN - 1, -1, 4)
+    if (found.fill, found.used, found.mask, found.hash, found.finger) != (3, 2, _SLOTS_MIN - 1, -1, 4):
+        return False
+    return ctypes.addressof(found.table.contents) == id(probe) + ctypes.sizeof(_SetObject)
 
 
 class SetFinder:
@@ -78,19 +94,21 @@ class SetFinder:
             if was_collecting:
                 gc.enable()
 
-    def _sets_in(self, pickler: Any, size_bytes: int) -> Iterable[set[Any]]:
+    def _sets_in(self, pickler: Any, size_bytes: int) -> list[set[Any]]:
         if self.listed:
-            return {id(value): value for value in self.listed if type(value) is set}.values()
+            return list({id(value): value for value in self.listed if type(value) is set}.values())
         memo = pickler.memo.copy()
         if len(memo) > max(DENSE_OBJECTS_MIN, size_bytes // DENSE_BYTES_PER_OBJECT):
             pickler.persistent_id = self.listed.append  # It returns None, so the pickle stays the same.
         return [value for _, value in memo.values() if type(value) is set]
 
 
-def _layouts_of(sets: Iterable[set[Any]]) -> list[Layout]:
+def _layouts_of(sets: list[set[Any]]) -> list[Layout]:
     """Returns the layouts of the sets that a plain load might arrange otherwise."""
+    if not _is_known_interpreter():
+        return []
     layouts = []
-    for each in sets if _is_known_interpreter() else ():
+    for each in sets if len(sets) < _BATCH_MIN else _without_plain(sets):
         header = _SetObject.from_address(id(each))
         fill = header.fill
         removed_count = fill - len(each)
@@ -101,6 +119,27 @@ def _layouts_of(sets: Iterable[set[Any]]) -> list[Layout]:
         removed = _removed_slots(table, removed_count) if removed_count else b""
         layouts.append((each, list(each), _used_slots(table, fill), removed, header.finger))
     return layouts
+
+
+def _without_plain(sets: list[set[Any]]) -> Iterator[set[Any]]:
+    """Drops the small sets whose history has left no trace. It runs no bytecode for most of them."""
+    memory = b"".join(map(_memory_at, map(id, sets)))
+    words = memoryview(memory).cast("l")
+    fields = _SetObject.fill, _SetObject.used, _SetObject.mask, _SetObject.finger
+    headers = [words[field.offset // _WORD_BYTES :: _SET_BYTES // _WORD_BYTES] for field in fields]
+    slots = range(ctypes.sizeof(_SetObject), _SET_BYTES, _SLOT_BYTES)
+    homes = [memory[slot + _HASH_BYTE :: _SET_BYTES].translate(_HOME) for slot in slots]
+    return compress(sets, map(_has_history, *headers, *homes))
+
+
+@lru_cache(maxsize=4096)
+def _has_history(fill: int, used: int, mask: int, finger: int, *homes: int) -> bool:
+    """False for a small table without removals or collisions, which any order of insertion gives again.
+
+    An empty slot looks like a member whose home is slot 0. One such member is at home, and a second is not."""
+    if fill != used or mask >= _SLOTS_MIN or finger:
+        return True
+    return any(home not in (0, slot) for slot, home in enumerate(homes)) or used - sum(map(bool, homes)) > 1
 
 
 def _used_slots(table: bytes, count: int) -> bytes:
