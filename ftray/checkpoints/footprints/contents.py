@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from itertools import islice
@@ -19,9 +19,13 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_digest
 
 from ftray import system
+from ftray.checkpoints.footprints.descriptors import identity_of
 from ftray.checkpoints.footprints.paths import Roots, is_bookkeeping
 from ftray.checkpoints.footprints.records import File, Kind, Status
 from ftray.checkpoints.footprints.sqlite_logs import log_of, merged_pages, read_commits
+
+if sys.platform != "win32":  # A client on Windows imports this module too.
+    import fcntl
 
 HASHED_BYTES_MAX = 1 << 30
 """What one task hashes of large files. Further ones count by size, modification time and samples."""
@@ -38,6 +42,8 @@ COARSE_TICK_NS = 2_000_000_000
 
 _STAMP = Struct("<QQqq")
 _FLOCK = Struct("hhqqi4x")
+_F_OFD_GETLK = 36
+"""Unlike F_GETLK, it also reports this process's locks. Some builds of Python lack the name."""
 
 
 class TooLargeError(OSError):
@@ -101,33 +107,35 @@ _locked: dict[tuple[int, int], list[int]] = {}
 """The descriptors of locked files, by device and inode."""
 
 
-@contextmanager
-def _opened(path: bytes) -> Iterator[int]:
+class _Opened:
     """Closing any descriptor of a file releases all POSIX locks that the process has on it, such as SQLite's. So the
     descriptor of a locked file stays open, until a later call finds the file unlocked."""
-    found = os.stat(path)
-    key = found.st_dev, found.st_ino
-    descriptors = _locked.pop(key, None) or [os.open(path, os.O_RDONLY | os.O_NONBLOCK)]
-    try:
-        yield descriptors[0]
-    finally:
-        _close_unless_locked(key, descriptors)
+
+    __slots__ = ("_descriptors",)
+
+    def __init__(self, path: bytes) -> None:
+        kept = _locked.pop(identity_of(path), None) if _locked else None
+        self._descriptors = kept or [os.open(path, os.O_RDONLY | os.O_NONBLOCK)]
+
+    def __enter__(self) -> int:
+        return self._descriptors[0]
+
+    def __exit__(self, *_: object) -> None:
+        _close_unless_locked(self._descriptors)
         for oldest in list(_locked)[:2]:
-            _close_unless_locked(oldest, _locked.pop(oldest, []))
+            _close_unless_locked(_locked.pop(oldest, []))
 
 
-def _close_unless_locked(key: tuple[int, int], descriptors: list[int]) -> None:
+def _close_unless_locked(descriptors: list[int]) -> None:
     for descriptor in descriptors:
-        import fcntl  # A client on Windows imports this module too.
-
-        lock = fcntl.F_UNLCK
-        with suppress(OSError):  # The file system has no locks.
-            command = getattr(fcntl, "F_OFD_GETLK", 36)  # Unlike F_GETLK, it also reports this process's locks.
-            lock = _FLOCK.unpack(fcntl.fcntl(descriptor, command, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))[0]
+        try:
+            lock = _FLOCK.unpack(fcntl.fcntl(descriptor, _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))[0]
+        except OSError:  # The file system has no locks.
+            lock = fcntl.F_UNLCK
         if lock == fcntl.F_UNLCK:
             os.close(descriptor)
         else:
-            _locked.setdefault(key, []).append(descriptor)
+            _locked.setdefault(identity_of(descriptor), []).append(descriptor)
 
 
 def file_digest(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
@@ -137,7 +145,7 @@ def file_digest(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
 
 def _hash(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
     digest = xxh3_128()
-    with _opened(path) as descriptor:
+    with _Opened(path) as descriptor:
         if sampled:
             digest.update(b"%d %d" % (state.size, state.modified_ns))
             for index in range(SAMPLES + 1):
@@ -158,7 +166,7 @@ def _chunks(descriptor: int, size: int) -> Iterator[bytes]:
 
 
 def _chunks_with_log(database: int, log_path: bytes) -> Iterator[bytes]:
-    with _opened(log_path) as log:
+    with _Opened(log_path) as log:
         if (commits := read_commits(log)) is None:
             yield from _chunks(database, os.fstat(database).st_size)
         else:

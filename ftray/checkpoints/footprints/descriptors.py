@@ -58,7 +58,7 @@ class OpenFolders:
         self._spellings: dict[tuple[int, int], bytes] = {}
 
     def add(self, folder: bytes) -> None:
-        identity = _identity_of(folder)
+        identity = identity_of(folder)
         self._spellings.pop(identity, None)  # The newest folder comes last.
         if len(self._spellings) < FILES_MAX:
             self._spellings[identity] = folder
@@ -78,13 +78,13 @@ class OpenFolders:
         return os.path.join(self.folder_of(dir_fd), os.fsencode(name))
 
     def folder_of(self, descriptor: int) -> bytes:
-        identity = _identity_of(descriptor)
+        identity = identity_of(descriptor)
         with suppress(KeyError, OSError):  # The folder may have been renamed, or the working directory changed.
-            if _identity_of(spelled := self._spellings[identity]) == identity:
+            if identity_of(spelled := self._spellings[identity]) == identity:
                 return spelled
         return os.readlink(b"/proc/self/fd/%d" % descriptor)
 
 
-def _identity_of(folder: bytes | int) -> tuple[int, int]:
-    found = os.stat(folder)
+def identity_of(file: bytes | int) -> tuple[int, int]:
+    found = os.stat(file)
     return found.st_dev, found.st_ino

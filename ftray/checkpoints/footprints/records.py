@@ -133,14 +133,18 @@ class Union:
                 self._files[file] = None
             elif file not in self._files:
                 self._caveats[TOO_MANY_FILES] = None
-        if len(self._written) < FILES_MAX:
+        if footprint.written and len(self._written) < FILES_MAX:
             self._written.update(dict.fromkeys(footprint.written))
-        self._actors.update(dict.fromkeys(footprint.actors))
-        self._caveats.update(dict.fromkeys(footprint.caveats))
+        if footprint.actors:
+            self._actors.update(dict.fromkeys(footprint.actors))
+        if footprint.caveats:
+            self._caveats.update(dict.fromkeys(footprint.caveats))
         self._doubt = self._doubt or footprint.doubt
 
     def footprint(self) -> Footprint:
-        files = tuple(file for file in self._files if file.kind is Kind.OUTPUT or file.name not in self._written)
+        files = tuple(self._files)
+        if self._written:
+            files = tuple(file for file in files if file.kind is Kind.OUTPUT or file.name not in self._written)
         return Footprint(files, tuple(self._actors), tuple(self._caveats), self._doubt, tuple(self._written))
 
 

@@ -191,7 +191,7 @@ class TaskFiles:
                 self._add_written(seen.access.path, Use.APPEND if is_shared else Use.WRITE)
         new = [seen for seen in drain(self._new) if seen.access.path not in self._written]
         files = [self._input(seen, may_read_unseen) for seen in new]
-        for access in self._accesses(returned or ()):
+        for access in self._accesses(returned) if returned else ():
             with suppress(OSError):
                 files += self._outputs(access)
         return Footprint(
@@ -281,4 +281,4 @@ class TaskFiles:
 
 def drain(queue: deque[T]) -> list[T]:
     """Takes the items of a queue, to which other threads may be adding."""
-    return [queue.popleft() for _ in range(len(queue))]
+    return [queue.popleft() for _ in range(len(queue))] if queue else []

@@ -231,7 +231,8 @@ class Tracer:
         with self._runtime.lock:
             related, trace.unsent = trace.unsent, None
         union = related or Union()
-        union.add(outcome)
+        if outcome is not EMPTY:
+            union.add(outcome)
         if self._cached is not None:
             files = self._files_of(trace)
             for cached in self._cached.footprints(trace.depends_on):
@@ -243,7 +244,8 @@ class Tracer:
                 files.add_related(related.footprint())
             union.add(files.take(returned, trace.code.may_read_unseen()))
         footprint = union.footprint()
-        footprint.actors = tuple(actor for actor in footprint.actors if not trace.is_private(actor))
+        if footprint.actors:
+            footprint.actors = tuple(actor for actor in footprint.actors if not trace.is_private(actor))
         return footprint
 
     def _await_writes(self, trace: Trace, has_ended: bool) -> Footprint:

@@ -124,3 +124,15 @@ def test_the_inputs_of_a_call_are_what_some_subtask_reads_and_none_writes(subtas
     expected = {name for read, _ in subtasks for name in read} - {name for _, written in subtasks for name in written}
     assert {file.name for file in records.for_record(parts).files} == expected
     assert records.for_record(parts).inputs_digest == records.for_record(parts[::-1]).inputs_digest
+
+
+def test_hashing_a_file_needs_no_further_stat(tmp_path, monkeypatch):
+    path = tmp_path / "input"
+    path.write_bytes(b"content")
+    state = contents.state_of(bytes(path))
+    stats = []
+    with monkeypatch.context() as patch:
+        patch.setattr(contents, "_locked", {})
+        patch.setattr(os, "stat", lambda *arguments, stat=os.stat: stats.append(arguments) or stat(*arguments))
+        assert contents.file_digest(bytes(path), Kind.INPUT, state, sampled=False)
+    assert not stats
