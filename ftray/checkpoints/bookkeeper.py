@@ -49,6 +49,8 @@ class Bookkeeper:
         elif operation == "profile":
             if len(arguments) >= 4 and self.recorder is not None:
                 self.recorder.add(*arguments[:4])
+            elif self.recorder is not None and self._service.store.relies_on_listing():
+                self.recorder.start()  # The profile's lookup reads the logs, which no prune may change afterwards.
             self._find_profile(arguments[0], reply)
         elif operation == "commit_result":
             function, key, content, source = arguments

@@ -38,6 +38,11 @@ class Directory:
         self.storage = storage
         self.bounded = BoundedStorage(storage)
         self.outages = Outages()
+        self.no_prune = system.Event()
+        """Large values are used only while this is set. `run_recorder.py` clears it until no prune can delete them."""
+        self.no_prune.set()
+        self.is_listing_stale = False
+        """A prune may have deleted values that this job has listed, and left their records."""
         self._lock = system.Lock()
         self._sequence = 0
         self._warned: set[tuple[str, str]] = set()

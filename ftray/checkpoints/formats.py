@@ -143,7 +143,7 @@ def is_run_name(name: str) -> bool:
 
 def is_mutable(name: str) -> bool:
     """Whether a file may be written again with other content."""
-    return name.endswith((".progress", ".run"))
+    return name.endswith((".progress", ".run")) or name == PRUNING_NAME
 
 
 def temporary_name(name: str, unique: bytes) -> str:
@@ -152,6 +152,8 @@ def temporary_name(name: str, unique: bytes) -> str:
 
 PROBE_NAME = temporary_name(log_name(group_of(""), 0, bytes(8)), bytes(8))
 """The empty file with which a job tests the directory. It is the same for all, so refused deletes leave only one."""
+PRUNING_NAME = temporary_name(run_name(bytes(16)), bytes(8))
+"""The file that describes a prune, from before it deletes values until no record names them."""
 
 
 def is_own_name(name: str) -> bool:

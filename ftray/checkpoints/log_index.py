@@ -58,6 +58,7 @@ class LogIndex:
         self._unread: dict[str, dict[str, int | None]] = {}
         """By group: the logs of other jobs that are not indexed yet, with their sizes if the listing has them."""
         self.is_listed = False
+        self.has_listed_stats = False
         self.earlier_groups: frozenset[str] = frozenset()
 
     def close(self) -> None:
@@ -88,6 +89,7 @@ class LogIndex:
             if parsed.kind == "log":
                 logs.setdefault(parsed.group, {})[name] = None if stat is None else stat.size
             elif parsed.kind == "value" and stat is not None:
+                self.has_listed_stats = True
                 with self._lock:
                     self._entries.set(name.encode(), _STAT.pack(*stat))
         for names in logs.values():

@@ -145,6 +145,7 @@ class LogWriter:
         directory = self._directory
         if self._skips_values():
             return None
+        directory.no_prune.wait()  # A new value may have the name of one that is being deleted.
         try:
             if (growing := self._growing.get(function)) is not None:
                 with suppress(FileNotFoundError):
@@ -186,6 +187,7 @@ class LogWriter:
         """False if the file is neither written nor kept for a retry."""
         directory = self._directory
         if not self._skips_values():
+            directory.no_prune.wait()
             with suppress(OSError), directory.attempt(Activity.WRITE_VALUES):
                 directory.bounded.write(name, chunks)
                 return True

@@ -8,6 +8,7 @@ Rules
   delete spent runs. So an interruption loses nothing that is kept, and the next prune still finds the rest.
 - Nothing is changed while a job runs. A job of an earlier release records no run, so a function is also left alone if
   its logs change, and a value that no record names stays: its record may be on its way.
+- A job that starts during the deletes waits for them, because it finds the prune's file (`run_recorder.py`).
 - Silence does not prove that a job has ended, and a job may fail if a value that it holds is deleted. So only the user
   can declare a silent job ended.
 - A function with a log that cannot be read completely is left alone.
@@ -33,8 +34,9 @@ from ftray.checkpoints.directory import cause_of
 from ftray.checkpoints.formats import AUXILIARY_PREFIX, CONTENT_AT, FormatError, Large, LogReader, Title
 from ftray.checkpoints.log_index import WHOLE_BYTES_MAX
 from ftray.checkpoints.merging import Log
-from ftray.checkpoints.run_recorder import SILENCE_S, is_running
-from ftray.checkpoints.runs import Run, decode_run, encode_run, find_obsolete, split_tags
+from ftray.checkpoints.outages import is_full
+from ftray.checkpoints.run_recorder import SILENCE_S, is_running, this_driver
+from ftray.checkpoints.runs import Driver, Run, decode_run, encode_run, find_obsolete, split_tags
 from ftray.checkpoints.spilling_map import SpillingMap
 from ftray.checkpoints.storage import Storage, shown
 from ftray.exceptions import CheckpointError
@@ -123,6 +125,8 @@ class _Function:
 
     def remove(self, list_if_idle: Callable[[], Files]) -> None:
         """`list_if_idle` lists the directory, and raises if a job has started."""
+        if self._values:
+            _announce(self._storage, this_driver())
         self._check_unchanged(list_if_idle())
         delete_files(self._storage, sorted(self._values))
         for name, log in self._logs(sorted(self._removed.keys() - self._spent_logs)):
@@ -158,6 +162,16 @@ class _Function:
         self._sizes[copy] = len(start) + len(frames)
         if self._storage.stat(name).size != self._sizes[name]:  # The copy would hide what was appended.
             delete_files(self._storage, [copy])
+
+
+def _announce(storage: BoundedStorage, driver: Driver | None) -> None:
+    """Tells jobs which process deletes values. None means that it has stopped, and that their records may be left."""
+    run = Run(program=b"", script="prune", sources=b"", definitions=[], started_s=system.wall_time(), driver=driver)
+    try:
+        storage.write(formats.PRUNING_NAME, (encode_run(run),))
+    except OSError as error:
+        if not is_full(error):  # A full disk is a reason to prune.
+            raise
 
 
 def _run_files(listing: Files) -> list[str]:
@@ -210,15 +224,7 @@ def prune_checkpoints(
         return answer
     if answer["results"]:
         confirm(answer)
-    for function in functions:
-        try:
-            if function.has_work:
-                function.remove(partial(_list_if_idle, bounded, runs))
-        except (OSError, FormatError) as error:
-            raise CheckpointError(
-                f"pruning {shown(storage)} has stopped at {function.name}: {_problem(error)}. No result that is in use "
-                "was lost. Run the command again"
-            ) from None
+    _remove(bounded, functions, runs)
     with suppress(OSError):
         _list_if_idle(bounded, runs)
         spent = [] if problems else obsolete.runs
@@ -227,6 +233,26 @@ def prune_checkpoints(
             bounded.write(formats.run_name(system.urandom(16)), (encode_run(replace(runs[name], driver=None)),))
         delete_files(bounded, [*spent, *killed])
     return answer
+
+
+def _remove(storage: BoundedStorage, functions: list[_Function], runs: dict[str, Run]) -> None:
+    """Raises CheckpointError."""
+    try:
+        for function in functions:
+            if function.has_work:
+                function.remove(partial(_list_if_idle, storage, runs))
+    except BaseException as error:
+        with suppress(OSError):
+            storage.stat(formats.PRUNING_NAME)
+            _announce(storage, None)
+        if not isinstance(error, OSError | FormatError):
+            raise
+        raise CheckpointError(
+            f"pruning {shown(storage.storage)} has stopped at {function.name}: {_problem(error)}. No result that is in "
+            "use was lost. Run the command again"
+        ) from None
+    with suppress(OSError):
+        storage.call(partial(storage.storage.delete, formats.PRUNING_NAME))
 
 
 def _unended_jobs(runs: dict[str, Run]) -> tuple[list[str], list[str]]:

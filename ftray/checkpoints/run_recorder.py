@@ -1,13 +1,17 @@
 """Records a driver's run in its checkpoint directory, for `ftray checkpoints prune` (`runs.py`).
 
 Role: shell, with one thread, which starts at the first checkpointed function. While the session lasts, the run's file
-is also its heartbeat. Only `close` waits for a write, and a failed one is not reported: the job does not need the file.
+is also its heartbeat. A failed write is not reported: the job does not need the file.
+
+Rule: a job writes its run and then looks for a prune's file, and a prune writes that file and then looks for runs. So
+at least one sees the other. Then the prune stops, or the job waits for it before it uses large values.
 """
 
 from __future__ import annotations
 
 import ast
 import itertools
+import logging
 import os
 import re
 import sys
@@ -22,17 +26,22 @@ from xxhash import xxh3_128, xxh3_128_digest
 from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.directory import Directory
-from ftray.checkpoints.runs import Driver, Run, Variant, encode_run, ended_name
+from ftray.checkpoints.runs import Driver, Run, Variant, decode_run, encode_run, ended_name
 from ftray.checkpoints.script_constants import constants_in
+from ftray.checkpoints.storage import shown as shown_location
 from ftray.session import dir_lock
 from ftray.wire.text import shown
 from ftray.wire.threads import start_thread
+
+log = logging.getLogger("ftray.checkpoints")
 
 HEARTBEAT_S = 60.0
 SILENCE_S = 300.0
 """After so long without a heartbeat, the user may declare that a run on another machine has ended."""
 WRITE_PAUSE_S = 1.0
 CLOSE_TIMEOUT_S = 3.0
+PRUNE_CHECK_S = 0.25
+PRUNING_BYTES_MAX = 4096
 _DEFINITION = re.compile(r"\bdef\s+(\w+)")
 _LINE_WITHOUT_CODE = re.compile(rb"^[ \t\r]*(#.*)?\n", re.MULTILINE)
 
@@ -49,6 +58,11 @@ def is_running(run: Run) -> bool | None:
     if driver.pid_namespace == dir_lock.processes():
         return dir_lock.start_ticks(driver.pid) == driver.start_ticks
     return True if system.wall_time() - driver.heartbeat_s < SILENCE_S else None
+
+
+def this_driver() -> Driver:
+    pid = system.getpid()
+    return Driver(system.hostname(), dir_lock.processes(), pid, dir_lock.start_ticks(pid), system.wall_time())
 
 
 def _read(path: str) -> bytes:
@@ -115,9 +129,16 @@ class RunRecorder:
         if tag not in tags:
             tags.add(tag)
             self._changed.set()
+        self.start()
+
+    def start(self) -> None:
+        """Tells prunes of this job. Call it under the runtime's lock."""
         if self._thread is None:
-            with suppress(RuntimeError):
+            self._directory.no_prune.clear()
+            try:
                 self._thread = start_thread("ftray-checkpoint-run", self._record)
+            except RuntimeError:
+                self._directory.no_prune.set()
 
     def close(self, is_finished: bool) -> None:
         self._is_finished = is_finished
@@ -130,22 +151,47 @@ class RunRecorder:
         storage = self._directory.bounded
         run = self._run
         name = formats.run_name(system.urandom(16))
-        pid = system.getpid()
-        driver = partial(Driver, system.hostname(), dir_lock.processes(), pid, dir_lock.start_ticks(pid))
-        while not self._ended.is_set():
-            self._changed.clear()
-            run.variants = self._variants()
-            run.driver = driver(system.wall_time())
-            with suppress(OSError):
-                storage.call(partial(storage.storage.write, name, (encode_run(run),)))
-            if not self._ended.wait(WRITE_PAUSE_S):
-                self._changed.wait(HEARTBEAT_S)
+        try:
+            if not self._ended.is_set() and self._write_heartbeat(name):
+                self._wait_for_prune()
+        finally:
+            self._directory.no_prune.set()
+        while not self._ended.wait(WRITE_PAUSE_S):
+            self._changed.wait(HEARTBEAT_S)
+            if not self._ended.is_set():
+                self._write_heartbeat(name)
         run.variants = self._variants()
         run.driver = None
         run.is_finished = self._is_finished
         with suppress(OSError):
             storage.call(partial(storage.storage.write, ended_name(run), (encode_run(run),)))
             storage.call(partial(storage.storage.delete, name))
+
+    def _write_heartbeat(self, name: str) -> bool:
+        storage = self._directory.bounded
+        self._changed.clear()
+        self._run.variants = self._variants()
+        self._run.driver = this_driver()
+        try:
+            storage.call(partial(storage.storage.write, name, (encode_run(self._run),)))
+        except OSError:
+            return False
+        return True
+
+    def _wait_for_prune(self) -> None:
+        directory = self._directory
+        for turn in range(int(SILENCE_S / PRUNE_CHECK_S)):
+            try:
+                data = directory.bounded.read(formats.PRUNING_NAME, 0, PRUNING_BYTES_MAX)
+                directory.is_listing_stale = True
+                if not is_running(decode_run(data)):
+                    return
+            except (OSError, formats.FormatError):
+                return
+            if not turn:
+                log.warning("%s is being pruned, so large results wait for that", shown_location(directory.storage))
+            if self._ended.wait(PRUNE_CHECK_S):
+                return
 
     def _variants(self) -> dict[str, list[Variant]]:
         """Sorts everything, so that equal runs have equal files."""

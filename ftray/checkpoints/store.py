@@ -114,10 +114,16 @@ class CheckpointStore:
         """Whether the function had logs when this job first listed the directory; True while an outage hides that."""
         return not self._index.is_listed or formats.group_of(function) in self._index.earlier_groups
 
+    def relies_on_listing(self) -> bool:
+        """Whether a lookup may take a value's file to exist because it was listed."""
+        return self._index.has_listed_stats or not self._index.is_listed
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def lookup(self, function: str, key: bytes, verify: bool = False) -> Record | None:
         """Blocks. `verify`: reads large values, even if their files look unchanged."""
+        if self.relies_on_listing():
+            self.directory.no_prune.wait()  # Logs that are read earlier may name values that a prune has deleted.
         name = ""
         try:
             record = self.writer.waiting(function, key)
@@ -139,7 +145,8 @@ class CheckpointStore:
         return record
 
     def _check_value(self, name: str, large: Large, verify: bool) -> None:
-        found = self._index.listed_stat(name)
+        self.directory.no_prune.wait()
+        found = None if self.directory.is_listing_stale else self._index.listed_stat(name)
         if found is None or not self._is_unchanged(name, found, large):
             with self.directory.attempt(Activity.READ_VALUES):
                 found = self.directory.bounded.stat(name)

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import ast
+import errno
 import itertools
 import shutil
+import threading
 import time
 import uuid
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from xxhash import xxh3_128_digest
 
-from ftray.checkpoints import formats
+from ftray.checkpoints import formats, run_recorder
+from ftray.checkpoints.bookkeeper import Bookkeeper
 from ftray.checkpoints.catalog import delete_checkpoints, list_checkpoints
 from ftray.checkpoints.formats import Large, Record
 from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.pruning import prune_checkpoints
-from ftray.checkpoints.run_recorder import SILENCE_S
+from ftray.checkpoints.run_recorder import SILENCE_S, RunRecorder
 from ftray.checkpoints.runs import Driver, Run, Variant, encode_run, ended_name, find_obsolete
 from ftray.checkpoints.script_constants import constants_in
 from ftray.checkpoints.store import CheckpointStore
@@ -177,6 +182,75 @@ def test_a_job_that_runs_during_the_question_stops_the_prune(storage):
     with pytest.raises(CheckpointError, match="a job has used the directory"):
         prune_checkpoints(storage, confirm=lambda answer: record_runs(storage, run(1, f="a")))
     assert len(found(storage.location, (0, 2))) == 2
+
+
+OLD_VALUE = formats.value_name(formats.group_of("f"), xxh3_128_digest(b"old"))
+USES = {
+    "lookup": lambda store: store.lookup("f", b"%16d" % 0) is not None,
+    "write by the driver": lambda store: store.write_value(OLD_VALUE, (b"old",)),
+    "write by a worker": lambda store: store.writer.own_log("f") and not store.storage.write(OLD_VALUE, (b"old",)),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("is_url", [False, True], ids=["folder", "url"])
+def test_a_job_that_starts_during_the_deletes_loses_no_value(tmp_path, monkeypatch, is_url, use):
+    location = f"local://{tmp_path}" if is_url else str(tmp_path)
+    fill(location, [[(0, "a", b"old"), (2, "b", b"new")]])
+    store = CheckpointStore(open_storage(location))
+    recorder = RunRecorder(store.directory)
+    has_used_or_waits = threading.Event()
+    monkeypatch.setattr(run_recorder, "PRUNE_CHECK_S", 0.01)
+    monkeypatch.setattr(run_recorder.log, "warning", lambda *_: has_used_or_waits.set())
+    pruned = open_storage(location)
+    discard = pruned.discard
+    uses = []
+
+    def start_job_and_discard(names):
+        if OLD_VALUE in names:
+            recorder.add("f", tag("a"), {}, [])
+            uses.append(pool.submit(USES[use], store))
+            uses[0].add_done_callback(lambda _: has_used_or_waits.set())
+            assert has_used_or_waits.wait(30)
+        discard(names)
+
+    pruned.discard = start_job_and_discard
+    with closing(store), ThreadPoolExecutor(1) as pool:
+        with suppress(CheckpointError):
+            prune_checkpoints(pruned)
+        relies_on_value = uses[0].result(30)
+        recorder.close(is_finished=True)
+    assert relies_on_value == (tmp_path / OLD_VALUE).exists() == (use != "lookup")
+
+
+def test_a_job_at_a_url_is_recorded_before_it_reads_a_log(tmp_path):
+    location = f"local://{tmp_path}"
+    fill(location, [[(0, "a", b"old"), (2, "b", b"new")]])
+    with closing(CheckpointStore(open_storage(location))) as store:
+        service = SimpleNamespace(store=store, request=lambda operation, arguments, reply: store.lookup(*arguments))
+        bookkeeper = Bookkeeper(None, service, records_run=True)
+        with ExitStack() as stack:
+            stack.callback(bookkeeper.recorder.close, is_finished=True)
+            bookkeeper.request("profile", ("f",), None)
+            with pytest.raises(CheckpointError, match="is using"):
+                prune_checkpoints(open_storage(location))
+
+
+def test_a_full_disk_can_be_pruned(storage, tmp_path):
+    write = storage.write
+
+    def write_if_there_is_room(name, chunks):
+        if (tmp_path / OLD_VALUE).exists():
+            raise OSError(errno.ENOSPC, "full")
+        write(name, chunks)
+
+    storage.write = write_if_there_is_room
+    assert prune_checkpoints(storage)["results"] == 1
+
+
+def test_a_finished_prune_leaves_no_file_of_its_own(storage):
+    prune_checkpoints(storage)
+    assert formats.PRUNING_NAME not in storage.listing()
 
 
 def test_a_result_that_an_unrecorded_job_appends_meanwhile_is_kept(storage):
