@@ -540,13 +540,6 @@ class ActorDiedError(ActorError):
         return _rebuild, (type(self), self.args, self.__dict__, self.init_error)
 
 
-def ended_on_purpose(reason: str, *, actor_id: str = "", class_name: str = "") -> ActorDiedError:
-    """The error for an actor that the program has ended. It does not advise `max_restarts`, which has no effect."""
-    error = ActorDiedError(reason, actor_id=actor_id, class_name=class_name)
-    error.args = (f"{_sentence(f'{error.who()}: {reason}')} The actor is dead, and is not restarted.",)
-    return error
-
-
 class ActorParkedError(ActorDiedError):
     """A parked durable actor keeps its state. Remove the cause and run `ftray restart-actor`, which also takes new
     code, or call `ftray.restart_actor`. `ftray export-actor` writes the state to a file, `ftray kill-actor` deletes it.

@@ -26,7 +26,7 @@ from ftray.api.calls.options import check_integer
 from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
-from ftray.exceptions import ActorDiedError, FtrayError, SerializationError, ended_on_purpose
+from ftray.exceptions import ActorDiedError, FtrayError, SerializationError
 from ftray.ids import TASK_ID_BYTES
 from ftray.serialization.pickler import registered
 from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
@@ -35,6 +35,7 @@ from ftray.util.serialization import program_serializers
 from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.refs import ObjectRef, unreported
 from ftray.worker.runtime.context import current_task
+from ftray.worker.submission.actor_errors import ended_on_purpose
 
 GRACE_PERIOD_S = 5.0
 CHECKPOINT_EVERY = 1_000

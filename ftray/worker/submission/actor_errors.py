@@ -22,7 +22,6 @@ from ftray.exceptions import (
     RuntimeEnvSetupError,
     TaskError,
     also,
-    ended_on_purpose,
 )
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.tables import ActorRecord, DeathKind
@@ -48,6 +47,13 @@ def is_intended(error: object) -> bool:
         first_line = message.partition("\n")[0]
         return any(cause in first_line for cause in (KILLED, EXITED, *_INTENDED_TYPES))
     return name in _INTENDED_TYPES
+
+
+def ended_on_purpose(reason: str, *, actor_id: str = "", class_name: str = "") -> ActorDiedError:
+    """The error for an actor that the program has ended. It does not advise `max_restarts`, which has no effect."""
+    error = ActorDiedError(reason, actor_id=actor_id, class_name=class_name)
+    error.args = (str(error).removesuffix(error.says) + "The actor is dead, and is not restarted.",)
+    return error
 
 
 def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:

@@ -16,13 +16,7 @@ from typing import Any
 
 from ftray import system
 from ftray.durable.caller.receipts import Receipts
-from ftray.exceptions import (
-    ActorDiedError,
-    ActorUnavailableError,
-    GcsUnavailableError,
-    PendingCallsLimitExceeded,
-    ended_on_purpose,
-)
+from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
@@ -64,7 +58,7 @@ from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
-from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, unregistered_error
+from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, ended_on_purpose, unregistered_error
 from ftray.worker.submission.calls_to_parked import CallsToParked
 from ftray.worker.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.worker.submission.cut_off_calls import CutOffCalls

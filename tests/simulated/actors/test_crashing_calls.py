@@ -176,6 +176,6 @@ def test_only_the_error_of_a_crash_advises_restarts(cluster):
             ftray.get(actor.run.remote())
         return str(raised.value)
 
-    assert "is not restarted" in error_after(ftray.kill)
+    assert error_after(ftray.kill).endswith("killed by ftray.kill. The actor is dead, and is not restarted.")
     assert "is not restarted" in error_after(lambda actor: actor.run.remote(ftray.exit_actor))
     assert "max_restarts" in error_after(lambda actor: actor.run.remote(lambda: system.exit_now(1)))
