@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
-import sys
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from itertools import islice
@@ -24,7 +24,7 @@ from ftray.checkpoints.footprints.paths import Roots, is_bookkeeping
 from ftray.checkpoints.footprints.records import File, Kind, Status
 from ftray.checkpoints.footprints.sqlite_logs import log_of, merged_pages, read_commits
 
-if sys.platform != "win32":  # A client on Windows imports this module too.
+with suppress(ImportError):  # A client on Windows imports this module too.
     import fcntl
 
 HASHED_BYTES_MAX = 1 << 30
