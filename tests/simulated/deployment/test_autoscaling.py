@@ -282,8 +282,9 @@ def test_an_actor_without_cpus_gets_a_node_instead_of_a_head_without_cpus(cluste
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=pytest.mark.heavy if seed in (1, 5) else pytest.mark.slow)
-        for seed in (0, 1, 2, 3, 5, 6)
+        *(pytest.param(seed, marks=pytest.mark.heavy) for seed in (1, 5)),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 6)),
+        *(pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.long]) for seed in (2, 3)),
     ],
 )
 def test_a_job_grows_and_shrinks_a_cluster_under_faults(seed):
