@@ -171,8 +171,17 @@ class Expectations:
     # --- objects ------------------------------------------------------------------------------------------------------
 
     def _of(self, name: str) -> Expected:
-        if name not in self._known:
-            self._known[name] = self._evaluate(name, self._makers[name])
+        """Evaluates the arguments first, in a loop, since a chain of calls may be longer than Python's stack."""
+        left = [name]
+        while left:
+            if (current := left[-1]) not in self._known:
+                maker = self._makers[current]
+                args = maker.args if isinstance(maker, s.Call | s.Actor) else ()
+                if unknown := [arg.ref for arg in args if arg.ref and arg.ref not in self._known]:
+                    left += unknown
+                    continue
+                self._known[current] = self._evaluate(current, maker)
+            left.pop()
         return self._known[name]
 
     def _evaluate(self, name: str, maker: Step) -> Expected:

@@ -50,6 +50,8 @@ HANG_MS = 90_000.0
 CHECK_MS = (4.0, 1_000.0)
 """Invariants are checked this often while things happen, and less often while the cluster waits."""
 AUDIT_EVERY = 8
+CPU_LIMIT_S_PER_STEP = 0.1
+"""The limit of a long program, whose calls and audits need more than `CPU_LIMIT_S`."""
 SETTLE_MS = 12_000.0
 """The time without faults after which every node that will be declared dead has been."""
 CHECKPOINT_DIR = "/checkpoints"
@@ -311,7 +313,8 @@ def _stack(process: Process) -> str:
 
 def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_level: int = logging.INFO) -> Report:
     """Runs a random program under its faults. `prepare` is called first in the forked process: tests plant defects."""
-    return run_isolated(partial(_run_scenario, scenario, log_level), prepare)
+    cpu_limit_s = max(CPU_LIMIT_S, CPU_LIMIT_S_PER_STEP * len(scenario.program.steps))
+    return run_isolated(partial(_run_scenario, scenario, log_level), prepare, cpu_limit_s)
 
 
 def simulate(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftray.chaos.programs import FaultSummary, Program, Run, Shape, judge
 from ftray.chaos.programs.expectations import EVICTED, NOT_REBUILT, Expectations
-from ftray.chaos.programs.steps import Actor, Call, Read
+from ftray.chaos.programs.steps import Actor, Arg, Call, Read
 
 LARGE = (200_000,)
 DURABLE = Actor(1, restarts=-1, retries=-1, durable=True)
@@ -14,6 +14,11 @@ def allowed_errors(steps, faults, **shape):
     """The errors that a read of the last step's result may raise."""
     read = Read(9, steps[-1].defines)
     return Expectations(Program(Shape(**shape), (*steps, read)), faults).of_reads()[read.id].errors
+
+
+def test_a_chain_of_two_thousand_calls_is_judged():
+    steps = (Call(10), *(Call(number + 1, args=(Arg(ref=f"r{number}"),)) for number in range(10, 2_010)))
+    assert not allowed_errors(steps, FaultSummary())
 
 
 def test_a_recalled_result_may_have_lost_its_lineage_only_if_lineage_is_limited():
