@@ -80,7 +80,11 @@ def named(thing: Any) -> Any:
     name = f"{thing.__module__}:{thing.__qualname__}"
     if type(thing) is not FunctionType:
         return str, (name,)
-    return str, (name, thing.__code__.co_code), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
+    code = thing.__code__
+    # The text of inner code has its address, and that of a set depends on hashes.
+    constants = [each for each in code.co_consts if type(each) not in (CodeType, frozenset)]
+    text = repr((name, code.co_code, code.co_names, constants))
+    return str, (text,), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
 
 
 # --- what inner code uses ---------------------------------------------------------------------------------------------

@@ -100,6 +100,15 @@ def test_a_function_counts_with_its_code_and_the_values_that_it_has_captured():
 
     assert digest_of_value(model(0.5)) == digest_of_value(model(0.5)) != digest_of_value(model(0.6))
     assert digest_of_value(lambda x: x + x) != digest_of_value(lambda x: x * x)
+    assert digest_of_value(lambda x: x + 1) != digest_of_value(lambda x: x + 2)
+    assert digest_of_value(lambda x: min(x)) != digest_of_value(lambda x: max(x))
+
+
+def test_arrays_of_times_keep_their_units():
+    units = ["M8[s]", "M8[1000ms]", "M8[ms]"]
+    for order in (units, units[::-1]):
+        loaded = deserialize(serialize([np.zeros(1, unit) for unit in order]).to_bytes())
+        assert [array.dtype.str[1:] for array in loaded] == order
 
 
 @pytest.mark.skipif(np.finfo(np.longdouble).nmant != 63, reason="long doubles have no padding here")
