@@ -20,7 +20,7 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from ftray import system
-from ftray.checkpoints.footprints.file_events import Origin
+from ftray.checkpoints.footprints.file_events import Origin, Stack
 from ftray.checkpoints.footprints.paths import Roots, is_users_module
 from ftray.checkpoints.footprints.records import File, Footprint
 from ftray.checkpoints.footprints.task_files import Access, TaskFiles, Use
@@ -36,8 +36,6 @@ ITEMS_MAX = 64
 """A larger container is compared by its length."""
 _UNCHANGING = frozenset(("ftray", "logging", "loguru", "pathlib", "pandas", "re", "threading", "typing", "_io", "_abc"))
 """The packages whose objects change only for their own bookkeeping."""
-
-Stack = tuple[tuple[CodeType, int], ...]
 
 
 class Cache(NamedTuple):
@@ -80,11 +78,11 @@ class CachedFiles:
         self.caches: dict[Cache, dict[File, None]] = {}
 
     def examines(self, origin: Origin) -> bool:
-        return bool(origin.frames) and self._trials.get(_stack_of(origin), 0) < TRIALS_MAX
+        return bool(origin.frames) and self._trials.get(origin.stack, 0) < TRIALS_MAX
 
     def add(self, access: Access, origin: Origin, function: Any, is_argument: bool) -> None:
         """`function` is that of the running task, whose closure and defaults can hold files too."""
-        stack = _stack_of(origin)
+        stack = origin.stack
         reads = self._reads.get((stack, is_argument))
         writes = access.use in (Use.WRITE, Use.APPEND)
         if reads is None:
@@ -127,10 +125,6 @@ class CachedFiles:
         for cache, files in list(self.caches.items()):
             if files and is_reached(cache):
                 yield Footprint(tuple(files), caveats=(TOO_MANY_CACHED,) if cache in self._incomplete else ())
-
-
-def _stack_of(origin: Origin) -> Stack:
-    return tuple([(frame.f_code, frame.f_lasti) for frame in origin.frames])
 
 
 def _place_of(frame: FrameType) -> Place:

@@ -5,7 +5,7 @@ to the handlers of the present session.
 
 pyarrow and polars open files in native code, without events. They pass each path through `os.path.expanduser` first,
 so that function is wrapped. So is `os.path.realpath`, because a link that a task has resolved may be changed later.
-`descriptors.py` wraps `os.open`, for its `dir_fd`.
+`descriptors.py` wraps `os.open`, for its `dir_fd`, and `sqlite_attachments.py` wraps `sqlite3.connect`.
 
 Rejected: replacing `open` (preloaded libraries hold the original); reading /proc/self/fd (it misses short reads).
 """
@@ -16,12 +16,15 @@ import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, wraps
 from itertools import takewhile
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from ftray import system
+from ftray.checkpoints.footprints import sqlite_attachments
 from ftray.checkpoints.footprints.descriptors import WRAPPED_OPEN_CODE, OpenFolders, may_pass_opener, wrap_open
 from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_command
 from ftray.checkpoints.footprints.records import FILES_MAX, Kind
@@ -32,6 +35,8 @@ from ftray.worker.runtime.interrupts import WRAPPER_CODE
 PATTERNS_MAX = 16
 _EXPANDED = "ftray.expanduser"
 _RESOLVED = "ftray.realpath"
+_ATTACHING = "ftray.sqlite3.attach"
+_ATTACHED = "ftray.sqlite3.attached"
 _NATIVE_READERS = ("pyarrow", "polars")
 _CODE_FINDERS = frozenset(
     ("importlib._bootstrap", "importlib.metadata", "importlib_metadata", "pkg_resources", "zipimport", "ctypes.util")
@@ -41,6 +46,10 @@ _WILDCARD = re.compile(r"[*?[]")
 _GLOB_FUNCTIONS = ("_iterdir", "_select_from", "_iterate_directories", "select_")
 
 _handlers: dict[str, Callable[..., None]] = {}
+_attaching: dict[int, tuple[Origin, sqlite_attachments.OpenFiles]] = {}
+"""By thread: its `ATTACH` statement whose file is not known yet, and the databases that were open before."""
+
+Stack = tuple[tuple[CodeType, int], ...]
 
 
 class Origin(NamedTuple):
@@ -52,6 +61,8 @@ class Origin(NamedTuple):
     """The modules of the frames between the access and the user's code."""
     is_import: bool
     """The last of `frames` executes a module that is being imported."""
+    stack: Stack
+    """The code of each frame, and its position at the time of the access."""
 
 
 def _hook(event: str, arguments: tuple[Any, ...]) -> None:
@@ -61,10 +72,20 @@ def _hook(event: str, arguments: tuple[Any, ...]) -> None:
             if frame.f_code is WRAPPED_OPEN_CODE:
                 arguments = (*arguments, frame.f_locals["dir_fd"])
                 frame = sys._getframe(2)
+            elif frame.f_code is sqlite_attachments.WRAPPED_CONNECT_CODE:
+                frame = sys._getframe(2)
             if (origin := _origin(frame)) is not None:
                 _handlers[event](origin, *arguments)
         except (OSError, ValueError, TypeError, LookupError, AttributeError, RuntimeError):
             pass  # The operation itself reports an invalid path.
+
+
+def _authorize(action: int, name: str | None, *_: object) -> int:
+    if _attaching:
+        _hook(_ATTACHED, ())
+    if action == sqlite_attachments.SQLITE_ATTACH:
+        _hook(_ATTACHING, (name,))
+    return sqlite_attachments.SQLITE_OK
 
 
 @cache
@@ -90,6 +111,7 @@ def _install() -> None:
     os.path.expanduser = watched_expanduser
     os.path.realpath = watched_realpath
     wrap_open()
+    sqlite_attachments.wrap_connect(_authorize)
     sys.addaudithook(_hook)
 
 
@@ -102,7 +124,7 @@ def _origin(frame: FrameType | None) -> Origin | None:
         if is_users_module(module):
             frames.append(frame)
             if is_import(frame):
-                return Origin(frames, modules, True)
+                return Origin(frames, modules, True, _stack_of(frames))
         elif module.startswith("ftray.") and module != __name__:
             if frames or _calls_task(frame):
                 break
@@ -113,7 +135,11 @@ def _origin(frame: FrameType | None) -> Origin | None:
                 return None
             modules.append(module)
         frame = frame.f_back
-    return Origin(frames, modules, False)
+    return Origin(frames, modules, False, _stack_of(frames))
+
+
+def _stack_of(frames: list[FrameType]) -> Stack:
+    return tuple([(frame.f_code, frame.f_lasti) for frame in frames])
 
 
 def _calls_task(frame: FrameType) -> bool:
@@ -149,6 +175,8 @@ class FileEvents:
                 "sqlite3.connect": self._on_database,
                 "subprocess.Popen": lambda origin, program, words, folder, env: self._on_command(origin, words, folder),
                 "os.system": self._on_command,
+                _ATTACHING: self._on_attaching,
+                _ATTACHED: lambda origin: self._find_attached(system.get_ident()),
                 _EXPANDED: self._on_native_path,
                 _RESOLVED: self._on_resolved,
             }
@@ -156,6 +184,13 @@ class FileEvents:
 
     def close(self) -> None:
         _handlers.clear()
+        _attaching.clear()
+
+    def flush(self) -> None:
+        """Reports the attached databases that no statement has used yet. A later task may use them."""
+        for thread in list(_attaching):
+            with suppress(OSError):
+                self._find_attached(thread)
 
     def on_task_ended(self) -> None:
         self.patterns.clear()
@@ -248,6 +283,20 @@ class FileEvents:
                 use = Use.READ
         if path not in ("", ":memory:"):
             self._emit(origin, path, use, Kind.DATABASE)
+
+    def _on_attaching(self, origin: Origin, literal: str | None) -> None:
+        if literal is not None:
+            self._on_database(origin, literal)
+        elif self._is_wanted(origin):
+            # A device is no input, but its access records the caches before the task can put the connection there.
+            self._emit(origin, os.devnull, Use.NAME)
+            _attaching[system.get_ident()] = origin, sqlite_attachments.open_databases()
+
+    def _find_attached(self, thread: int) -> None:
+        if (statement := _attaching.pop(thread, None)) is not None:
+            origin, before = statement
+            for _, path in sorted(sqlite_attachments.open_databases() - before):
+                self._emit(origin, path, Use.NAME, Kind.DATABASE)
 
     def _on_command(self, origin: Origin, command: Any, folder: Any = None) -> None:
         if self._is_wanted(origin):

@@ -187,6 +187,8 @@ class Tracer:
     def end(self, name: str, trace: Trace | None, result: Any) -> None:
         """A task has returned or raised. One that is not traced may still have filled a cache."""
         try:
+            if self._events is not None:
+                self._events.flush()
             if self._cached is not None and not self._cached.is_settled:
                 self._cached.settle(name, has_ended=len(self.traces) <= (trace is not None))
             if trace is not None and (not trace.has_failed or has_traced_parent(trace.context)):

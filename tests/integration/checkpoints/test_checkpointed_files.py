@@ -179,6 +179,68 @@ def test_the_files_of_libraries_and_databases_count(project):
     assert run.ran == set(), run.log
 
 
+def test_an_attached_database_counts(project):
+    top = """
+        from contextlib import closing
+        from sqlite3 import connect
+        def attached(*statement):
+            database = connect(":memory:", uri=True)
+            database.execute(*statement)
+            return database
+        def read(database): return database.execute("select count(*) from t").fetchone()[0]
+        def once(*statement):
+            with closing(attached(*statement)) as database: return read(database)
+        def in_turn(*names):
+            with closing(connect(":memory:")) as database:
+                for name in names:
+                    database.execute("attach ? as a", [name])
+                    number = read(database)
+                    database.execute("detach a")
+            return number
+        def write():
+            with closing(attached("attach ? as a", ["output.db"])) as database:
+                database.executescript("create table if not exists a.t (n); insert into t values (1)")
+        KEPT = []
+        def kept():
+            if not KEPT: KEPT.append(attached("attach ? as a", ["kept.db"]))
+            return KEPT[0]
+    """
+    ways = {
+        "literal": """once("attach 'literal.db' as a")""",
+        "uri": """once("attach 'file:uri.db?mode=ro' as a")""",
+        "bound": "once('attach ? as a', ['bound.db'])",
+        "second": "in_turn('first.db', 'second.db')",
+        "kept": "read(kept())",
+    }
+
+    def add_rows(*names):
+        for name in names:
+            with closing(sqlite3.connect(project.folder / f"{name}.db")) as database:
+                database.executescript("create table if not exists t (n); insert into t values (1)")
+
+    project.write({"job.py": job_of({**ways, "output": "write() or 2"}, top)})
+    add_rows("first", "output", *ways)
+    project.run()
+    for edited in (["literal", "second", "kept"], ["uri", "bound"]):
+        add_rows(*edited)
+        run = project.run()
+        assert run.ran == calls_of(edited), run.log
+        project.folder = shutil.copytree(project.folder, project.folder.with_name(edited[0]))
+    assert set(run.values.values()) == {2}
+
+
+def test_threads_can_share_a_connection_to_a_database(project):
+    top = """
+        import concurrent.futures, sqlite3
+        def shared():
+            database = sqlite3.connect(":memory:", check_same_thread=False, cached_statements=0)
+            def select(number): return database.execute(f"select ? + {number}", [1]).fetchone()[0]
+            with concurrent.futures.ThreadPoolExecutor(4) as pool: return max(pool.map(select, range(3000)))
+    """
+    project.write({"job.py": job_of({"shared": "shared()"}, top)})
+    assert set(project.run().values.values()) == {3000}
+
+
 def test_what_is_no_input_reruns_nothing(project):
     top = """
         import importlib.metadata, logging, sqlite3, subprocess, tempfile, traceback, uuid

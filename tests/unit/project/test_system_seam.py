@@ -62,6 +62,7 @@ NOT_SIMULATED = {
         "checkpoints/footprints/descriptors.py", "checkpoints/footprints/contents.py",
         "checkpoints/footprints/file_events.py", "checkpoints/footprints/paths.py",
         "checkpoints/footprints/sqlite_logs.py", "checkpoints/footprints/task_files.py",
+        "checkpoints/footprints/sqlite_attachments.py",
     ),
     "preloading, which forks real interpreters": (
         "raylet/workers/library_server.py", "raylet/workers/library_servers.py", "raylet/leasing/preloading.py",
