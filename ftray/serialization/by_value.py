@@ -80,11 +80,16 @@ def named(thing: Any) -> Any:
     name = f"{thing.__module__}:{thing.__qualname__}"
     if type(thing) is not FunctionType:
         return str, (name,)
-    code = thing.__code__
-    # The text of inner code has its address, and that of a set depends on hashes.
-    constants = [each for each in code.co_consts if type(each) not in (CodeType, frozenset)]
-    text = repr((name, code.co_code, code.co_names, constants))
-    return str, (text,), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
+    return str, (name + _text_of(thing.__code__),), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
+
+
+def _text_of(constant: object) -> str:
+    """Like `repr`, but without the address of code, and without the order of a set, which depends on hashes."""
+    if type(constant) is CodeType:
+        return f"{constant.co_code!r}{constant.co_names}({','.join(map(_text_of, constant.co_consts))})"
+    if type(constant) is frozenset:
+        return repr(sorted(map(_text_of, constant)))
+    return repr(constant)
 
 
 # --- what inner code uses ---------------------------------------------------------------------------------------------

@@ -102,6 +102,9 @@ def test_a_function_counts_with_its_code_and_the_values_that_it_has_captured():
     assert digest_of_value(lambda x: x + x) != digest_of_value(lambda x: x * x)
     assert digest_of_value(lambda x: x + 1) != digest_of_value(lambda x: x + 2)
     assert digest_of_value(lambda x: min(x)) != digest_of_value(lambda x: max(x))
+    assert digest_of_value(lambda: lambda x: x + 1) == digest_of_value(lambda: lambda x: x + 1)
+    assert digest_of_value(lambda: lambda x: x + 1) != digest_of_value(lambda: lambda x: x + 2)
+    assert digest_of_value(lambda x: x in {1, 2}) != digest_of_value(lambda x: x in {1, 3})
 
 
 def test_arrays_of_times_keep_their_units():
