@@ -32,7 +32,7 @@ from ftray.serialization.pickler import registered
 from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
 from ftray.util.queue_items import Answer, QueueItems
 from ftray.util.serialization import program_serializers
-from ftray.wire.user_signals import raised_by_handler
+from ftray.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.worker.objects.refs import ObjectRef, unreported
 from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.actor_errors import ended_on_purpose
@@ -234,9 +234,12 @@ class Queue:
             return channel.request(kind, item, timeout)
         except BaseException:
             if channel.has_undone:
-                channel.has_undone = False
-                self._giving_back += (unreported(channel.actor.read_channels.remote()),)
+                uninterrupted(self._follow_undo, channel)
             raise
+
+    def _follow_undo(self, channel: HandleEnd) -> None:
+        channel.has_undone = False
+        self._giving_back += (unreported(channel.actor.read_channels.remote()),)
 
     def _call(self, submit: Callable[[], ObjectRef[Any]], take_back: str) -> Any:
         """Submits inside the `try`, so that no interrupt falls between the call and its handling."""
@@ -246,9 +249,13 @@ class Queue:
             wait([ref])  # unlike `get`, this does not warn about long waits, which are normal here
             return get(ref)
         except BaseException as error:
-            if ref is not None and (raised_by_handler(error) or not isinstance(error, Exception)):
-                self._take_back(ref, take_back)
+            if ref is not None:
+                uninterrupted(self._take_back_if_interrupted, error, ref, take_back)
             raise
+
+    def _take_back_if_interrupted(self, error: BaseException, ref: ObjectRef[Any], method: str) -> None:
+        if raised_by_handler(error) or not isinstance(error, Exception):
+            self._take_back(ref, method)
 
     async def _wait_async(self, ref: ObjectRef[Any], take_back: str) -> Any:
         try:
@@ -256,7 +263,7 @@ class Queue:
         except Exception:
             raise
         except BaseException:  # an asyncio or trio cancellation
-            self._take_back(ref, take_back)
+            uninterrupted(self._take_back, ref, take_back)
             raise
 
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:

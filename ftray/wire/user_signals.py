@@ -26,6 +26,17 @@ def run_handler(handler: Handler, signum: int, frame: FrameType | None) -> Any:
     return handler(signum, frame)
 
 
+def uninterrupted(function: Callable[..., None], *arguments: Any) -> None:
+    """Defers signal handlers during a clean-up, unless it waits. Make it the first call in the `except` block."""
+    function(*arguments)
+
+
+def is_uninterrupted(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code is not uninterrupted.__code__:
+        frame = frame.f_back
+    return frame is not None
+
+
 def run_deferred(frame: FrameType | None) -> None:
     """Runs the deferred handlers if this is the main thread, which is at a safe point. Propagates their exceptions."""
     if in_main_thread():

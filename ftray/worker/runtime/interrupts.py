@@ -37,7 +37,7 @@ from ftray.wire import user_signals
 from ftray.wire.background import poll_once
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
-from ftray.wire.user_signals import Handler, deferred, run_deferred, run_handler
+from ftray.wire.user_signals import Handler, deferred, is_uninterrupted, run_deferred, run_handler
 from ftray.worker.runtime.waiting import SignalPending, block, wait_events, wait_lock
 
 _CODEC_MODULE = "ftray.serialization.codec"
@@ -80,7 +80,9 @@ def _inside_runtime(frame: FrameType | None) -> bool:
         name = frame.f_globals.get("__name__", "")
         # A signal may interrupt the handling of another one. What counts then is where the first one arrived.
         if name.startswith(RUNTIME_MODULES) and (name not in _OWN_MODULES or frame.f_code is WRAPPER_CODE):
-            return name not in CALLER_MODULES and name not in USER_FACING_MODULES
+            return (name not in CALLER_MODULES and name not in USER_FACING_MODULES) or is_uninterrupted(frame)
+        if frame.f_code is user_signals.uninterrupted.__code__:
+            return True
         frame = frame.f_back
     return False
 
@@ -154,7 +156,7 @@ def deliver_signals(frame: FrameType | None = None) -> None:
 def deliver_after_pickling() -> None:
     """Like `deliver_signals`, for a caller that is prepared for any exception because it has just pickled a value."""
     frame = sys._getframe(1)
-    if not _holds_lock() and not _in_finaliser(frame, ""):
+    if not _holds_lock() and not _in_finaliser(frame, "") and not is_uninterrupted(frame):
         run_deferred(frame)
 
 

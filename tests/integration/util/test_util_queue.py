@@ -375,6 +375,40 @@ def test_a_second_interrupt_at_the_first_opportunity_loses_no_item():
     """)
 
 
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_second_signal_anywhere_in_the_withdrawal_of_a_call_loses_no_item(durable):
+    run_with_channels(f"""
+    import itertools
+    ftray.init(num_cpus=1, _system_config={{"open_queue_channels": 0}})
+    q = Queue(durable={durable})
+    signal.signal(signal.SIGUSR1, signal.default_int_handler)
+
+    def signal_at_one_call(frame, event, _):
+        if event == "call" and next(calls) == chosen:
+            signal.raise_signal(signal.SIGUSR1)
+
+    def interrupted_wait(refs):
+        ftray.util.queue.wait = ftray.wait
+        ftray.wait(refs)
+        sys.setprofile(signal_at_one_call)
+        raise SystemExit
+
+    for chosen in range(60):
+        calls = itertools.count()
+        q.put(chosen)
+        ftray.util.queue.wait = interrupted_wait
+        try:
+            try:
+                q.get()
+            except SystemExit:
+                wait_until(lambda: False)  # The second signal's handler must still run.
+        except KeyboardInterrupt:
+            sys.setprofile(None)
+        assert (q.get_nowait(), q.qsize()) == (chosen, 0)
+    ftray.shutdown()
+    """)
+
+
 def test_a_busy_handle_makes_no_actor_calls_and_leaves_no_socket_file():
     run_with_channels("""
     session = ftray.init(num_cpus=1)
