@@ -83,7 +83,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
     if origin is typing.Annotated:
         number, limits = arguments
         if number is int:
-            return st.integers(limits.ge, limits.le)
+            return st.integers(limits.ge, 2**64 - 1 if limits.le is None else limits.le)  # the limit of MessagePack
         return st.floats(limits.ge, limits.le, allow_nan=False)
     if origin is tuple:
         if len(arguments) == 2 and arguments[1] is Ellipsis:
