@@ -116,7 +116,7 @@ def print_list(names: Sequence[str]) -> None:
         for row in rows:
             systems = ", ".join(dict.fromkeys(system.name for system in row.systems))
             remark = "" if row.default else "; only if named"
-            print(f"  {f'{suite}/{row.name}':<38}{row.group:<13}{row.title} ({row.unit}; {systems}{remark})")
+            print(f"  {f'{suite}/{row.name}':<38}{row.group:<15}{row.title} ({row.unit}; {systems}{remark})")
 
 
 def plan(options: argparse.Namespace) -> list[Row]:
