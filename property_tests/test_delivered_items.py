@@ -9,8 +9,8 @@ from ftray.tasks.delivered_items import DeliveredItems
 from ftray.wire.messages import INLINE, TaskYield, Value
 
 
-def item(attempt, index):
-    return TaskYield(b"task", attempt, index, Value(INLINE, 1))
+def item(attempt, index, digest=7):
+    return TaskYield(b"task", attempt, index, Value(INLINE, 1, digest=digest))
 
 
 @given(st.integers(1, 150), st.data())
@@ -20,11 +20,18 @@ def test_a_difference_shows_before_the_retry_passes_the_reader(count, data):
     pace = data.draw(st.integers(0, 3))
     delivered = DeliveredItems()
     for index in range(count):
-        delivered.add(item(0, index), b"a", min(index, taken))
+        delivered.add(item(0, index), min(index, taken))
     for index in range(count):
         taken = min(count, taken + pace)
         expected = changed <= index and index >= taken - 1
-        assert delivered.differs(item(1, index), b"b" if index == changed else b"a", taken) == expected
+        assert delivered.differs(item(1, index, 8 if index == changed else 7), taken) == expected
         if expected:
             return
     assert changed == count
+
+
+def test_the_items_of_the_previous_release_have_no_digests_and_are_not_compared():
+    for first, second in [(0, 7), (7, 0)]:
+        delivered = DeliveredItems()
+        delivered.add(item(0, 0, first), 0)
+        assert not delivered.differs(item(1, 0, second), 1)

@@ -42,7 +42,7 @@ class Difference(NamedTuple):
     may_come_back: bool
     """The node of an earlier value is only suspect."""
     is_single: bool
-    """The task has one result."""
+    """The task has no other result, or all of these are proven equal."""
 
 
 def outcome_of(difference: Difference) -> Outcome:

@@ -49,11 +49,10 @@ class RerunResults:
             return False
         return self._recovery.prepare_for_value(object_id, value)
 
-    def on_returns_differ(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
-        """A retry differs in the first of these returns, which an earlier attempt has yielded. Returns whether they are
-        pending again. Otherwise the returns that have no value fail."""
+    def withdraw_yielded(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
+        """A retry differs in the first of these results, which an earlier attempt has yielded. Makes them pending
+        again, or returns False if a use of them cannot be undone."""
         if (plan := self._rollback.plan(task, indexes)) is None:
-            self.refuse_pending(task, task.num_returns)
             return False
         self._rollback.apply(plan)
         self._recovery.effects.append(e.Differed(task, Outcome.ROLLED_BACK if plan.readers else Outcome.REPLACED))
@@ -189,6 +188,7 @@ class RerunResults:
             run.digests.update({index: digest for index, digest in digests.items() if not run.digests.get(index)})
             return True
         plan = None
+        changed = []
         if is_whole:
             changed = [i for i in range(run.result_count) if not are_equal(run.digests.get(i, 0), digests.get(i, 0))]
             plan = self._rollback.plan(task, changed)
@@ -199,7 +199,7 @@ class RerunResults:
                 has_readers=plan is not None and bool(plan.readers),
                 is_accepted=task.options.accept_differences,
                 may_come_back=bool(suspect),
-                is_single=run.result_count == 1 and is_whole,
+                is_single=len(changed) == 1,
             )
         )
         self._recovery.effects.append(e.Differed(task, outcome))

@@ -4,6 +4,7 @@ Role: shell, called by the pickler and by its pickles. cloudpickle does the basi
 
 - A class defined in this process is unchanged when it comes back in a value, and its instances belong to that same
   class. (cloudpickle would overwrite its methods and attributes with the copies.)
+- An instance of a class with `__slots__` loads in the process that has defined the class.
 - Nested and local classes keep their qualified names, which `retry_exceptions` matches.
 - Enums keep their aliases and member attributes. Cached functions and properties are sent without their caches. Other
   objects that Python would pickle by a name known only to the main program are sent by value too (`TABLE`).
@@ -26,17 +27,20 @@ import weakref
 from collections.abc import Callable
 from enum import Enum
 from inspect import CO_OPTIMIZED
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from cloudpickle import cloudpickle
 
 from ftray import system
 from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.reductions import PROTOCOL
 from ftray.serialization.sources import learn, source_of
 
 _received_classes: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
 """Classes that were not defined in this process, and how often their attributes have been set."""
+lacking_slots: set[int] = set()
+"""The ids of the received classes that declare slots. cloudpickle's copy of a class has a `__dict__` instead."""
 _making = system.RLock()
 """Held while a class is created."""
 
@@ -71,16 +75,26 @@ def reduced(parts: Any, thing: Any) -> Any:
             _add_members(thing, arguments[3], *state)
         elif thing.__qualname__ != thing.__name__:
             state[0]["__qualname__"] = thing.__qualname__
+        for name, value in list(state[0].items()) if "__slots__" in state[0] else ():
+            if type(value) is MemberDescriptorType and value.__objclass__ is thing:
+                del state[0][name]  # cloudpickle overlooks a slot with a mangled name.
         return make_class, (make, arguments), state, None, None, set_class_state
     return parts
 
 
-def named(thing: Any) -> Any:
-    """A reduction for digests, which cannot be loaded. A function also counts with the values that it has captured."""
+def named(parts: Any, thing: Any) -> Any:
+    """Like `reduced`, but for digests: it cannot be loaded. A function counts with its code and its captured values.
+
+    Attributes count only if a task may have made the definition. Those of any other depend on the worker's past."""
     name = f"{thing.__module__}:{thing.__qualname__}"
-    if type(thing) is not FunctionType:
+    is_local = "<" in thing.__qualname__
+    if type(thing) is FunctionType:
+        values = thing.__closure__, thing.__defaults__, thing.__kwdefaults__, vars(thing) if is_local else None
+        return str, (name + _text_of(thing.__code__),), values
+    if not is_local or thing in _received_classes or len(parts) < 3:
         return str, (name,)
-    return str, (name + _text_of(thing.__code__),), (thing.__closure__, thing.__defaults__, thing.__kwdefaults__)
+    attributes = sorted(parts[2][0].items())  # Libraries keep their bookkeeping in private ones.
+    return str, (name,), [(key, value) for key, value in attributes if key[0] != "_" or type(value) is FunctionType]
 
 
 def _text_of(constant: object) -> str:
@@ -216,6 +230,20 @@ def set_class_state(made: type, state: Any) -> None:
         member: Any = made[name]  # type: ignore[index]
         member.__dict__.update(own)
     _received_classes[made] = arrivals + 1
+    if not arrivals and "__slots__" in attributes and not issubclass(made, (tuple, BaseException)):
+        lacking_slots.add(id(made))
+        weakref.finalize(made, lacking_slots.discard, id(made))
+
+
+def reduce_with_slots(instance: Any) -> Any:
+    """Reduces an instance of a class in `lacking_slots` as the original class would, which may have no `__dict__`."""
+    parts = instance.__reduce_ex__(PROTOCOL)
+    has_own_format = hasattr(type(instance), "__setstate__") or len(parts) > 5
+    if type(parts) is not tuple or len(parts) < 3 or type(parts[2]) is not tuple or has_own_format:
+        return parts
+    attributes, slots = parts[2]
+    others = {name: value for name, value in (attributes or {}).items() if name not in slots}
+    return *parts[:2], (others or None, slots), *parts[3:]
 
 
 def arrivals_of(cls: type) -> int:

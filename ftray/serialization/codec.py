@@ -244,7 +244,7 @@ def _cache_numpy_types(kind: type) -> None:
         _numpy_scalars.add(kind)
 
 
-def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
+def is_plain(value: Any, kind: type, depth: int = 2) -> bool:
     """Whether the C pickler is equivalent to ours for this value. Inspects a bounded part of it."""
     if kind in _PLAIN:
         return True
@@ -263,14 +263,14 @@ def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
         )
     elif kind.__module__ == "numpy":
         _cache_numpy_types(kind)
-        return (kind is _ndarray or kind in _numpy_scalars) and _is_plain(value, kind)
+        return (kind is _ndarray or kind in _numpy_scalars) and is_plain(value, kind)
     else:
         return False
     if len(items) > SMALL_ITEMS_MAX:
         return False
     if _PLAIN.issuperset(map(type, items)):
         return True
-    return depth > 1 and all(_is_plain(item, type(item), depth - 1) for item in items)
+    return depth > 1 and all(is_plain(item, type(item), depth - 1) for item in items)
 
 
 class _OutOfBand:
@@ -345,7 +345,7 @@ def serialize(value: Any, what: str = "value") -> Serialized:
             return Serialized(inband, (), (), len(inband))
         if kind in _BYTES_LIKE and len(value) >= LARGE_BYTES:
             return _serialize_plain(_OutOfBand(value))
-        if _is_plain(value, kind):
+        if is_plain(value, kind):
             if kind is _ndarray:
                 return _serialize_array(value)
             if _ndarray is None or kind not in _CONTAINERS:
@@ -487,7 +487,7 @@ def serialize_args(
                     else:
                         places[place] = None
                         large.append((place, serialize(value)))
-                elif not _is_plain(value, kind):
+                elif not is_plain(value, kind):
                     plain = False
                     unknown.append((places, place))
                 elif kind is not _ndarray:

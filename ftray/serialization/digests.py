@@ -5,45 +5,74 @@ container and in the store. It leaves out *arbitrary bytes*, which differ betwee
 structured arrays and long doubles, and the numbers under a mask.
 
 References have other ids in each attempt, and the pickle of a class or function depends on how its worker got it. Both
-also change the rest of a pickle, so `comparable_form` pickles such a value again without them.
+also change the rest of a pickle, so `comparable_form` pickles such a value again without them (`digest_pickler.py`).
 
-A *sample* covers only some of a large value's bytes, and costs the same for any size. It is for a single node, where no
-value is reconstructed, but a generator may be retried.
+A pickle also shows which equal objects are shared. So a *part*, which is one of several returns or a generator's item,
+is pickled again if it may have such objects: a false difference would fail the program. For a task's only result it
+costs a rollback or a warning, which is not worth a second pickle of each.
+
+A *sample* covers only some of a large value's bytes, so its cost does not grow with its buffers. It is for a single
+node, where no value is reconstructed, but a generator may be retried.
 
 Rejected: hashing a canonical form, as checkpoints do (it walks the value in Python).
 """
 
 from __future__ import annotations
 
+import marshal
 import sys
 from collections.abc import Iterator
 from typing import Any
 
-from xxhash import xxh3_64
+from xxhash import xxh3_64, xxh3_64_intdigest
 
-from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.pickler import context
+from ftray.serialization.codec import SMALL_ITEMS_MAX, Serialized, is_plain
+from ftray.serialization.digest_pickler import pickle_for_digest
+from ftray.serialization.pickler import is_ndarray
 from ftray.wire.values import PARTIAL_MAX
 
 SAMPLE_WINDOWS = 16
 WINDOW_BYTES = 256
-ARBITRARY_BYTES_FROM = 200
-"""No smaller value has arbitrary bytes."""
 LONG_DOUBLE_BYTES = 10
 _MASK_ATTRIBUTE = b"\x8c\x05_mask"
+_NUMBERS = frozenset((type(None), bool, int, float))
+_ATOMS = _NUMBERS | {str, bytes, bytearray}
+_MARSHAL_WITHOUT_MEMO = 2
+"""The newest version of that format which does not record shared objects."""
 
 
-def comparable_form(value: Any, packed: Serialized) -> Serialized:
+def comparable_form(value: Any, packed: Serialized, is_part: bool = False) -> Serialized:
     """The form of a value to give to `digest_of` and `sample_of`. `packed` is the result of `serialize`."""
-    if not (packed.refs or packed.has_code):
+    if not (packed.refs or packed.has_code or (is_part and _may_share(value))):
         return packed
-    context.is_for_digest = True
-    try:
-        form = serialize(value)
-    finally:
-        context.is_for_digest = False
-    form.refs = packed.refs
-    return form
+    if not packed.buffers and is_plain(value, type(value)):
+        inband = marshal.dumps(value, _MARSHAL_WITHOUT_MEMO)
+        return Serialized(inband, (), (), len(inband))
+    inband, pickle_buffers = pickle_for_digest(value, len(packed.inband))
+    buffers = [buffer.raw() for buffer in pickle_buffers]
+    if buffers and _MASK_ATTRIBUTE in packed.inband:
+        inband += _MASK_ATTRIBUTE  # `_masks` looks for it.
+    return Serialized(inband, buffers, packed.refs, len(inband) + sum(map(len, buffers)))
+
+
+def _may_share(value: Any) -> bool:
+    """False for some common values that cannot contain two equal immutable objects, other than numbers."""
+    kind = type(value)
+    if kind in _ATOMS:
+        return False
+    if kind is tuple and len(value) <= SMALL_ITEMS_MAX:
+        return not all(type(item) in _NUMBERS or _is_array_of_data(item) for item in value)
+    return not _is_array_of_data(value)
+
+
+def _is_array_of_data(value: Any) -> bool:
+    return is_ndarray(type(value)) and not value.dtype.hasobject
+
+
+def digest_of_item(item: Any, packed: Serialized) -> int:
+    """The digest of a generator's item. Streams have many small ones, so this takes short cuts."""
+    form = packed if type(item) in _ATOMS else comparable_form(item, packed, is_part=True)
+    return digest_of(form) if form.buffers or form.refs else xxh3_64_intdigest(form.inband)
 
 
 def digest_of(value: Serialized) -> int:
@@ -66,9 +95,11 @@ def sample_of(value: Serialized) -> int:
     return digest.intdigest() % PARTIAL_MAX if value.refs else digest.intdigest()
 
 
-def has_arbitrary_bytes(value: Serialized) -> bool:
+def is_irregular(value: Any, packed: Serialized, is_part: bool = False) -> bool:
     """Whether a value's digest is not the hash of its packed form, so that only its worker can compute it."""
-    return value.has_code or any(map(_is_padded, value.buffers)) or bool(_masks(value))
+    if packed.refs or packed.has_code or (is_part and _may_share(value)):
+        return True
+    return any(map(_is_padded, packed.buffers)) or bool(_masks(packed))
 
 
 def _contents(value: Serialized) -> Iterator[bytes | memoryview]:

@@ -153,13 +153,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self.modules[module_name_of(obj)] = None
                 return parts
             self.has_code = True
-            return by_value.named(obj) if context.is_for_digest else by_value.reduced(parts, obj)
+            return by_value.named(parts, obj) if context.is_for_digest else by_value.reduced(parts, obj)
         if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:
             return reduce_data(obj, self._out_of_band)
         if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
             self.modules[module_name_of(obj)] = None
             if kind is BuiltinFunctionType or kind is MethodType:
                 return by_value.reduce_random_function(obj)
+        if by_value.lacking_slots and id(kind) in by_value.lacking_slots and kind not in self.dispatch_table:
+            return by_value.reduce_with_slots(obj)
         if kind is memoryview:
             return _reduce_memoryview(obj) if obj.format in _VIEW_FORMATS else NotImplemented
         if issubclass(kind, BaseException):

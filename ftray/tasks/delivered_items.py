@@ -1,15 +1,13 @@
 """Compares the items of a retried generator with those that its earlier attempts have delivered.
 
 Role: pure, in the owner. A retry starts at item 0, and its first items are skipped. That is right only if they are the
-same again. An item that the reader has not taken can still be replaced, so it has a digest of its own. Those that were
-taken share one running digest, so an endless stream needs constant memory.
+same again. An item that can still be replaced has a digest of its own. Those that were taken for good
+share one running digest, so an endless stream needs constant memory.
 """
 
 from __future__ import annotations
 
 from math import inf
-
-from xxhash import xxh3_64_intdigest
 
 from ftray.wire.messages import IN_STORE, TaskYield
 
@@ -31,26 +29,24 @@ class DeliveredItems:
         """Stored items before this index were made while the cluster had one node, and have only samples."""
         self.has_samples = False
         self._is_comparable = True
-        """False once a worker has sent a stored item without the digest that it needs."""
+        """False once a worker has sent an item without the digest that it needs, as the previous release does."""
 
-    def add(self, item: TaskYield, payload: bytes | bytearray, taken: int) -> None:
+    def add(self, item: TaskYield, taken: int) -> None:
         """Records the next new item."""
         value = item.value
-        if value.kind != IN_STORE:  # `_digest`, inlined
-            self.digests[item.index] = value.digest or xxh3_64_intdigest(payload)
-        else:
+        if value.kind == IN_STORE:
             if value.digest:
                 self._unsampled_from = min(self._unsampled_from, item.index)
             else:
                 self.has_samples = True
-            self.digests[item.index] = self._digest(item, payload)
+        self.digests[item.index] = self._digest(item)
         if taken > self._folded + 64:
             self._fold(taken)
 
-    def differs(self, item: TaskYield, payload: bytes | bytearray, taken: int) -> bool:
+    def differs(self, item: TaskYield, taken: int) -> bool:
         """Compares a repeated item. A difference in any taken item shows at the last of them."""
         self._fold(taken)
-        digest = self._digest(item, payload)
+        digest = self._digest(item)
         running = self._retries[item.attempt] = hash((self._retries.get(item.attempt, 0), digest))
         if not self._is_comparable:
             return False
@@ -70,10 +66,9 @@ class DeliveredItems:
         self._running = running
         self._folded = taken
 
-    def _digest(self, item: TaskYield, payload: bytes | bytearray) -> int:
-        if item.value.kind != IN_STORE:
-            return item.value.digest or xxh3_64_intdigest(payload)
-        digest = item.value.digest if item.index >= self._unsampled_from else item.sample
+    def _digest(self, item: TaskYield) -> int:
+        is_sampled = item.value.kind == IN_STORE and item.index < self._unsampled_from
+        digest = item.sample if is_sampled else item.value.digest
         if not digest:
             self._is_comparable = False
         return digest

@@ -7,7 +7,8 @@ may continue. A `Stream` at the owner handles items and decides on the notificat
 Rules:
 - Items of one attempt arrive in order, without gaps. A retry restarts at item 0. Items that have already arrived are
   skipped, so that no item is read twice and values already read stay valid. If the retry yields other items
-  (`delivered_items.py`), the stream is *rewound* to the first of them, or fails if that one was read.
+  (`delivered_items.py`), the stream is *rewound* to the first of them that is unread. Those that were read get the new
+  values too, or the stream fails if user code has seen one.
 - An item is unread until the worker learns that it was read. At most `items_max` are unread, with less than `bytes_max`
   bytes before the last one.
 - If there will be no reader (all callers wait for the end, or want the list of all items), arrival counts as reading.

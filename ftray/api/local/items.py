@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.ids import TASK_ID_BYTES
 from ftray.serialization.codec import serialize
-from ftray.serialization.digests import comparable_form, digest_of, has_arbitrary_bytes
+from ftray.serialization.digests import digest_of_item
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, FREE
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
@@ -71,7 +71,7 @@ class Producer:
         task = self.call.task
         value = serialize(item, f"item {self.index}")
         data = value.to_bytes()
-        digest = digest_of(comparable_form(item, value)) if value.refs or has_arbitrary_bytes(value) else 0
+        digest = digest_of_item(item, value)
         with core.runtime.lock:
             record = core.streams.records.get(task.task_id)
             if record is not None:

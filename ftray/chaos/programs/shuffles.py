@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from random import Random
 
 ROWS_PER_PIECE = 3
+RELAYED_MAPPER = 2
+"""Tasks read the items of this mapper's stream while it runs, and free them."""
 
 SOURCE = f"""\
 def draw_rows(step, mapper, count, size, seeded):
@@ -34,12 +36,15 @@ def draw_rows(step, mapper, count, size, seeded):
 
 def split_rows(drawn, count):
     class Record(tuple):  # Its pickle differs in each attempt, but its instances do not.
-        defined_at = time.time()
+        _defined_at = time.time()
 
     rows, padding = drawn
     timing = time.time(), bytes(len(padding) // 8)
     kind = Record if 0 in rows else tuple  # Only the first mapper has row 0.
-    return [*(kind((rows[part::count], padding)) for part in range(count)), timing]
+    label = "piece"
+    is_shared = int(timing[0] * 1000) % 2  # In real tasks, that depends on the worker's caches.
+    extras = padding, label, label if is_shared else "".join(label)
+    return [*(kind((rows[part::count], extras)) for part in range(count)), timing]
 
 
 def deal_rows(step, mapper, count, size, seeded):
@@ -54,6 +59,10 @@ def yield_rows(*args):
 
 def pick_rows(drawn, part, count):
     return split_rows(drawn, count)[part]
+
+
+def pass_on(piece):
+    return piece
 
 
 def gather_rows(size, *pieces):
@@ -74,7 +83,8 @@ def pieces_of(dealer, step, mapper, count, size, seeded, options):
         return start(yield_rows, *args, returns=count)
     if dealer == "stream":
         items = start(yield_rows, *args, returns="streaming")
-        return [*items, *[items.completed()] * count][:count]
+        pieces = [start(pass_on, item) if mapper == {RELAYED_MAPPER} else item for item in items]
+        return [*pieces, *[items.completed()] * count][:count]
     if dealer == "dynamic":
         items = list(ftray.get(start(yield_rows, *args, returns="dynamic")))
         return [*items, *items[-1:] * count][:count]
@@ -178,7 +188,9 @@ def _errors(step: s.Shuffle, shape: s.Shape, faults: FaultSummary) -> set[str]:
         errors.add(e.NODE_DIED)
     if step.delegated and faults.may_lose_all_copies:
         errors.update((e.OWNER_DIED, e.LOST, e.NOT_REBUILT))
-    is_irreversible = step.reads or step.delegated or step.dealer == "stream" or shape.lineage_bytes
+    # A small item counts as seen once its reference is taken. A generator whose items are all freed cannot run again.
+    has_final_items = step.dealer == "stream" and (step.padding < shape.inline_bytes or step.mappers > RELAYED_MAPPER)
+    is_irreversible = step.reads or step.delegated or has_final_items or shape.lineage_bytes
     if faults.total and is_irreversible and not step.seeded:
         errors.add(e.DIFFERED)
     return errors

@@ -32,13 +32,7 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import UsageTypeError
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import (
-    ARBITRARY_BYTES_FROM,
-    comparable_form,
-    digest_of,
-    has_arbitrary_bytes,
-    sample_of,
-)
+from ftray.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
 from ftray.tasks.streams import Window, item_id
 from ftray.wire.messages import DYNAMIC, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
@@ -134,7 +128,7 @@ class GeneratorRunner:
         run = self._begin(link, message)
         window = run.window
         make_result = _yield_result_for(iterator) if yield_results else None
-        run.is_compared = make_result is None
+        run.is_compared &= make_result is None
         yield_result = None
         try:
             while True:
@@ -263,6 +257,7 @@ class GeneratorRunner:
         else:
             window = Window(message.ahead_max or limit, limit, config.generator_ahead_bytes_max)
         run = GeneratorRun(link, message, window, self._paused)
+        run.is_compared = self._objects.compares_attempts(message)
         self.active[message.task_id, message.attempt] = run
         return run
 
@@ -318,11 +313,7 @@ class GeneratorRunner:
         if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
             yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
-            if not run.is_compared:
-                yielded.value.digest = UNCOMPARED
-            elif refs or (size >= ARBITRARY_BYTES_FROM and has_arbitrary_bytes(serialized)):
-                is_on = runtime.config.compare_attempts
-                yielded.value.digest = digest_of(comparable_form(item, serialized)) if is_on else UNCOMPARED
+            yielded.value.digest = digest_of_item(item, serialized) if run.is_compared else UNCOMPARED
         else:
             data = b""
             yielded = self._store(run, index, item, serialized)
@@ -370,9 +361,10 @@ class GeneratorRunner:
         config = self._runtime.config
         object_id = item_id(message.task_id, message.num_returns, index)
         sample = digest = 0
-        if run.is_compared and config.compare_attempts:
-            form = comparable_form(item, serialized)
-            is_small = form.size <= config.inline_bytes_max  # Another attempt may send it inline.
+        if run.is_compared:
+            form = comparable_form(item, serialized, is_part=True)
+            # Another attempt may send it inline, if its pickle is smaller.
+            is_small = sum(map(len, form.buffers)) <= config.inline_bytes_max
             sample = digest_of(form) if is_small else sample_of(form)
             if self._objects.needs_digests(message, owner):
                 digest = sample if is_small else digest_of(form)

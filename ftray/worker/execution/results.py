@@ -8,6 +8,7 @@ Rule: all returns are serialised before any is written or handed off.
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import repeat
 from pickle import dumps
 from types import GeneratorType
 from typing import Any
@@ -16,7 +17,7 @@ from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
 from ftray.ids import return_id, value_id_of
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import comparable_form, digest_of, has_arbitrary_bytes
+from ftray.serialization.digests import comparable_form, digest_of, is_irregular
 from ftray.serialization.errors import readable, task_error_payload
 from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
@@ -52,10 +53,11 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
 
 def _digests_of_irregular(results: list[Any], packed: list[Serialized]) -> dict[int, int]:
     """The digests, by index, of the returns whose packed forms may differ although they are equal."""
+    are_parts = len(results) > 1
     return {
-        index: digest_of(comparable_form(result, serialized))
+        index: digest_of(comparable_form(result, serialized, are_parts))
         for index, (result, serialized) in enumerate(zip(results, packed))
-        if serialized.refs or has_arbitrary_bytes(serialized)
+        if is_irregular(result, serialized, are_parts)
     }
 
 
@@ -128,7 +130,7 @@ class ResultWriter:
             small = size <= SMALL_BYTES or (
                 size <= runtime.config.inline_bytes_max and len(link.out) < BACKLOG_BYTES_MAX
             )
-            if message.attempt and has_arbitrary_bytes(serialized):
+            if message.attempt and is_irregular(result, serialized):
                 small = False  # It needs a digest, like several such values below.
             if small and not serialized.refs and not state.last_task:
                 result = None
@@ -160,7 +162,7 @@ class ResultWriter:
         sizes = tuple([serialized.size for serialized in packed if not serialized.refs])
         are_inline = len(sizes) == len(packed) == count and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes
         # An earlier attempt may have stored a value that is inline now.
-        if are_inline and not (message.attempt and any(map(has_arbitrary_bytes, packed))):
+        if are_inline and not (message.attempt and any(map(is_irregular, results, packed, repeat(count > 1)))):
             results.clear()
             parts = [serialized.to_bytes() for serialized in packed]
             work_us = int((system.perf_counter() - started) * 1e6)

@@ -233,8 +233,10 @@ class ObjectAccess(StoreClient):
 
     def needs_digests(self, push: PushTask | PushActorTask, owner: PeerHello) -> bool:
         """Whether the owner of a task that runs here may reconstruct its stored results, or is doing so."""
-        if not (self.reconstruction.enabled or owner.node_id != self.runtime.node_id):
-            return False
+        return (self.reconstruction.enabled or owner.node_id != self.runtime.node_id) and self.compares_attempts(push)
+
+    def compares_attempts(self, push: PushTask | PushActorTask) -> bool:
+        """Whether the owner of a task that runs here may compare this attempt with another."""
         may_repeat = not isinstance(push, PushActorTask) or push.retriable or push.attempt > 0
         return may_repeat and bool(self.runtime.config.compare_attempts)
 

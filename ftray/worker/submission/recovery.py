@@ -97,9 +97,9 @@ class Recovery:
         self._run_effects()
         return takes
 
-    def on_returns_differ(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
+    def withdraw_yielded(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
         self.enable()  # Even on a single node, arguments can be pending again from now on.
-        is_replaced = self._results.on_returns_differ(task, indexes)
+        is_replaced = self._results.withdraw_yielded(task, indexes)
         self._run_effects()
         return is_replaced
 

@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES, return_id
-from ftray.lineage.comparison import digest_in
 from ftray.lineage.errors import difference_error, replay_error
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import Yielded
@@ -46,6 +45,8 @@ HANDLE_INDEX = 0xFFFF_FFFD
 COMPLETION_INDEX = 0xFFFF_FFFE
 """Reserved return indexes. `put` uses the next one, and items count from 0."""
 NONE_PICKLED = b"\x80\x05N."
+REPLACEABLE_MAX = 10_000
+"""Until so many references were taken, each item keeps a digest of its own, and can be replaced while it is unseen."""
 
 
 @stable_name
@@ -84,7 +85,7 @@ class StreamRecord:
 
     __slots__ = (
         "delivered", "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id",
-        "worker_id",
+        "withdrawn", "worker_id",
     )  # fmt: skip
 
     def __init__(self, task: TaskRecord, state: Stream) -> None:
@@ -104,6 +105,8 @@ class StreamRecord:
         self.head: Entry | None = None
         self.delivered: DeliveredItems | None = None
         """The digests of the items, if retries are compared."""
+        self.withdrawn = range(0)
+        """The items whose references were taken, and which wait for the values of a retry that has differed."""
 
     @property
     def completion_id(self) -> bytes:
@@ -174,24 +177,22 @@ class StreamManager:
             record.endpoint = endpoint
             record.newest = -1
         task = record.task
-        if message.index < state.arrived and self.differs(message, payload):
-            if message.index < state.read:
-                self._reject(message, worker_id, endpoint)
-                self.ack_unread(message, worker_id, endpoint, close=True)
-                self._recovery.refuse_pending(task, state.arrived)
-                self._stop(record, difference_error(record.item_id(state.arrived), task))
-                return
-            self._rewind(record, task, message.index)
+        if message.index < state.arrived and not self._admit_repeated(record, task, message):
+            self._reject(message, worker_id, endpoint)
+            self.ack_unread(message, worker_id, endpoint, close=True)
+            self._recovery.refuse_pending(task, state.arrived)
+            self._stop(record, difference_error(record.item_id(state.arrived), task))
+            return
         verdict = state.item(message.attempt, message.index, value.size)
         record.newest = message.index
         if verdict is SKIP and self._accept_replayed(record, message, payload, worker_id, endpoint):
             pass
         elif verdict is TAKE:
             if record.delivered is not None:
-                record.delivered.add(message, payload, state.read)
+                record.delivered.add(message, self._final_count(record))
             uses = self._reconstruction.uses
-            if value.digest or (uses.tasks and message.task_id in uses.tasks):
-                uses.on_delivering(task, state.arrived, is_first=not state.read and value.kind == kinds.IN_STORE)
+            if (value.kind == kinds.IN_STORE and value.digest) or (uses.tasks and message.task_id in uses.tasks):
+                uses.on_delivering(task, state.arrived, is_first=not state.read)
             head = record.head
             head_id = record.head_id
             if head is None:  # a dynamic task: single items have no waiters
@@ -215,12 +216,44 @@ class StreamManager:
         if state.free or message.attempt or state.cut_at:
             self.report_progress(record, False)
 
-    def differs(self, message: TaskYield, payload: bytes | bytearray) -> bool:
+    def differs(self, message: TaskYield) -> bool:
         """Whether a repeated item shows that a retry would not continue what the reader has."""
         record = self.records.get(message.task_id)
-        if record is None or record.task is None or record.delivered is None or record.state.left:
+        if record is None or record.task is None or record.delivered is None:
             return False
-        return record.delivered.differs(message, payload, record.state.read)
+        has_reader = not record.state.left or bool(record.withdrawn)
+        return has_reader and record.delivered.differs(message, self._final_count(record))
+
+    def _final_count(self, record: StreamRecord) -> int:
+        """How many leading items can no longer be replaced. The number never falls."""
+        state = record.state
+        if record.task_id in self._reconstruction.uses.tasks and state.read <= REPLACEABLE_MAX:
+            return 0
+        return record.withdrawn.start if record.withdrawn else state.read
+
+    def _admit_repeated(self, record: StreamRecord, task: TaskRecord, message: TaskYield) -> bool:
+        """Takes back the items from this one on if it differs. Returns False if that is impossible."""
+        if record.delivered is None:
+            return True
+        index = message.index
+        if self.differs(message):
+            taken = range(index, record.state.read)
+            if index < self._final_count(record) or (taken and not self._recovery.withdraw_yielded(task, taken)):
+                return False
+            if (first_unread := max(index, record.state.read)) < record.state.arrived:
+                self._rewind(record, task, first_unread)
+            record.delivered.rewind(index)
+            record.withdrawn = taken
+        if index in record.withdrawn:
+            record.delivered.add(message, self._final_count(record))
+            record.withdrawn = record.withdrawn[1:]
+        return True
+
+    def _refuse_withdrawn(self, record: StreamRecord, task: TaskRecord) -> None:
+        """The task has ended. A later run could not tell whether its values for these items fit the others."""
+        withdrawn, record.withdrawn = record.withdrawn, range(0)
+        if withdrawn:
+            self._recovery.refuse_pending(task, withdrawn.stop)
 
     def _rewind(self, record: StreamRecord, task: TaskRecord, count: int) -> None:
         """Releases the unread items after the first `count`, so that a retry's items take their places."""
@@ -243,7 +276,7 @@ class StreamManager:
         task = record.task
         if task is None or task.cancelled or message.index >= record.state.arrived:
             return False
-        digest = digest_in(message.value, payload)
+        digest = message.value.digest
         if not self._recovery.takes_repeated(task, message.index, resolution_of(message.value, payload), digest):
             return False
         if message.value.refs:
@@ -350,6 +383,7 @@ class StreamManager:
             return self.failed(task, replay_error(task, state.arrived, yielded))
         record.task = None
         if task.attempt:
+            self._refuse_withdrawn(record, task)
             self._free_unreported(record)
         if record.offset and not state.left:
             self._start_list(record)
@@ -376,6 +410,7 @@ class StreamManager:
             return
         state = record.state
         record.task = None
+        self._refuse_withdrawn(record, task)
         last = state.arrived
         lost_id = record.item_id(last)
         if task.attempt or isinstance(error, BaseException):
@@ -407,7 +442,9 @@ class StreamManager:
             return HANDLE_INDEX  # all
         if task.num_returns < 0:
             record = self.records.get(task.task_id)
-            return record.state.arrived if record is not None else 0
+            if record is None:
+                return 0
+            return record.withdrawn.start if record.withdrawn else record.state.arrived
         for index in range(task.num_returns):
             entry = self._runtime.entries.get(return_id(task.task_id, index))
             if entry is not None and entry.state is PENDING:
@@ -537,7 +574,7 @@ class StreamManager:
             stranded = self._reconstruction.stranded
             ahead = reversed(range(record.newest + 1, record.state.arrived))
             record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
-        return record.newest < record.last_lost
+        return record.newest < record.last_lost or bool(record.withdrawn)
 
     # --- no reader left ----------------------------------------------------------------------------------------------
 

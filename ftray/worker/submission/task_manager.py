@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_id, return_ids
-from ftray.lineage.comparison import Digests, digest_in, digests_in
+from ftray.lineage.comparison import Digests, digests_in
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import ALL_RETURNS, Yielded
 from ftray.ownership.objects import IN_STORE, PENDING, Location, resolution_of
@@ -160,7 +160,7 @@ class TaskManager:
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
         if current:
-            self._compare_return(task, message, payload)
+            self._compare_return(task, message)
             self.partial[task.task_id] = (message.attempt, message.index)
         if current and self._takes(task, message, payload):
             self._accept_item(object_id, message, payload, worker_id, endpoint)
@@ -168,20 +168,21 @@ class TaskManager:
             self._reject_item(object_id, message, worker_id, endpoint)
         self._runtime.run_effects()
 
-    def _compare_return(self, task: TaskRecord, message: TaskYield, payload: Any) -> None:
+    def _compare_return(self, task: TaskRecord, message: TaskYield) -> None:
         """Records the digest of a yielded return, or compares it with that of an earlier attempt."""
         if task.task_id not in self.partial and self._is_compared(task) and not task.options.accept_differences:
             self._delivered[task.task_id] = DeliveredItems()
             self._reconstruction.uses.on_delivering(task, task.num_returns)
         if (delivered := self._delivered.get(task.task_id)) is None:
             return
-        if message.index in delivered.digests and delivered.differs(message, payload, 0):
-            if not self._recovery.on_returns_differ(task, range(message.index, len(delivered.digests))):
+        if message.index in delivered.digests and delivered.differs(message, 0):
+            if not self._recovery.withdraw_yielded(task, range(message.index, len(delivered.digests))):
+                self._recovery.refuse_pending(task, task.num_returns)
                 del self._delivered[task.task_id]
                 return
             delivered.rewind(message.index)
         if message.index not in delivered.digests:
-            delivered.add(message, payload, 0)
+            delivered.add(message, 0)
             if self._runtime.escapes is not None and message.index < RECORDED_DIGESTS_MAX:
                 self._runtime.escapes.on_task_changed(task.task_id)
 
@@ -193,24 +194,24 @@ class TaskManager:
     def _is_compared(self, task: TaskRecord) -> bool:
         return bool(self._runtime.config.compare_attempts) and (task.has_node_retry or task.retries_left != 0)
 
-    def differs(self, attempt: TaskRecord, message: TaskYield, payload: Any) -> bool:
+    def differs(self, attempt: TaskRecord, message: TaskYield) -> bool:
         """Whether a backup's repeated item shows that it would not continue what was delivered."""
         delivered = self._delivered.get(attempt.task_id)
-        return self._streams.differs(message, payload) if delivered is None else delivered.differs(message, payload, 0)
+        return self._streams.differs(message) if delivered is None else delivered.differs(message, 0)
 
     def _takes(self, task: TaskRecord, message: TaskYield, payload: Any) -> bool:
         """Whether the object of a yielded value is to take it."""
         if not message.attempt:
             return self._runtime.states.is_pending(item_id(task.task_id, task.num_returns, message.index))
         value = resolution_of(message.value, payload)
-        return self._recovery.takes_repeated(task, message.index, value, digest_in(message.value, payload))
+        return self._recovery.takes_repeated(task, message.index, value, message.value.digest)
 
     def _replay_item(self, task: TaskRecord, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Handles an item of a generator that has no reader and is rerun to reconstruct lost items."""
         value = message.value
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
-        digest = digest_in(value, payload)
+        digest = value.digest
         if current and self._recovery.wants_item(task, message.index, digest):
             self._streams.hold_contained(object_id, message, worker_id, endpoint)
         else:

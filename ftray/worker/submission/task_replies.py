@@ -117,7 +117,7 @@ class TaskReplies:
         if task is not None and task.original is not None:
             # A rerun wins with its first item, since none counts yet.
             is_repeated = not (task.cancelled or task.rerun) and message.index < self._streams.kept(task)
-            if is_repeated and self._tasks.differs(task, message, payload):
+            if is_repeated and self._tasks.differs(task, message):
                 self._backups.reject(lease, task)
                 is_repeated = False
             if task.cancelled or is_repeated:

@@ -91,7 +91,7 @@ def record(size=LARGE):
     """An equal value in each attempt. The pickle of its class differs, as it does between workers with other pasts."""
 
     class Record(tuple):
-        loaded_in = "worker " * attempt()
+        _loaded_in = "worker " * attempt()
 
     return Record((bytes(size),))
 
@@ -368,6 +368,93 @@ def test_a_rollback_gets_a_yielded_input_that_was_freed_before_its_task_ended(cl
     assert (get(right)[0], get(read)) == (1, 1)
 
 
+@ftray.remote(**SPOT, max_retries=5)
+def slow_stamps(counts=(4, 4, 4)):
+    for _ in range(counts[attempt()]):
+        yield stamp()
+        time.sleep(5)
+
+
+@pytest.mark.parametrize("taken", [1, 2, 3])
+@pytest.mark.parametrize("has_readers", [False, True])
+@simulated(nodes=0)
+def test_a_retry_replaces_items_whose_references_were_taken_but_whose_values_are_unseen(cluster, taken, has_readers):
+    node = start(cluster)
+    items = slow_stamps.remote()
+    copy = ftray.remote(**STABLE)(lambda item: item[:1]).remote if has_readers else lambda ref: ref
+    refs = [copy(next(items)) for _ in range(taken)]
+    ftray.wait([items])
+    lose(cluster, node, *refs)
+    assert [item[0] for item in get([*refs, *map(copy, items)])] == [1] * 4
+
+
+def partly_replaced(cluster, **options):
+    """Returns a stream with three taken items, of which the first has been replaced and then seen."""
+    node = start(cluster)
+    items = slow_stamps.remote(**options)
+    refs = [next(items) for _ in range(3)]
+    node = lose(cluster, node, *refs)
+    assert get(refs[0])[0] == 1
+    return node, items, refs
+
+
+@simulated(nodes=0)
+def test_a_dropped_stream_still_replaces_its_taken_items(cluster):
+    refs = partly_replaced(cluster)[2]
+    assert [number for number, _ in get(refs)] == [1] * 3
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+@pytest.mark.parametrize("ending", ["dies", "yields fewer"])
+@simulated(nodes=0)
+def test_a_third_attempt_does_not_complete_a_replacement_that_was_seen(cluster, ending, is_dropped):
+    node, items, refs = partly_replaced(cluster, counts=(4, 4 if ending == "dies" else 1, 4))
+    if is_dropped:
+        del items
+    if ending == "dies":
+        lose(cluster, node, refs[0])
+    with pytest.raises(AttemptsDifferError):
+        get(refs[2])
+
+
+def labelled(size):
+    """An equal value in each attempt. Its labels are one object only in the first."""
+    label = "label"
+    return [label, "".join(label) if attempt() else label, bytes(size)]
+
+
+@pytest.mark.parametrize("count", [2, 8], ids=["objects", "slices"])
+@simulated(nodes=0)
+def test_returns_whose_strings_are_shared_in_another_way_are_no_difference(cluster, count):
+    node = start(cluster)
+    first, *others = ftray.remote(**SPOT, num_returns=count)(lambda: [labelled(LARGE)] * count).remote()
+    seen = get(first)
+    lose(cluster, node, *others)
+    assert get(others) == [seen] * (count - 1)
+
+
+@pytest.mark.parametrize("size", [0, LARGE])
+@simulated(nodes=0, driver_cpus=1)
+def test_items_whose_strings_are_shared_in_another_way_are_no_difference(cluster, size):
+    @ftray.remote(retry_exceptions=True)
+    def stream():
+        yield labelled(size)
+        time.sleep(5)
+        yield 1 // attempt()
+
+    assert [get(ref) for ref in stream.remote()] == [["label", "label", bytes(size)], 1]
+
+
+@simulated(nodes=0)
+def test_the_only_return_that_differs_changes_like_a_single_value(cluster):
+    node = start(cluster)
+    model, data = ftray.remote(**SPOT, num_returns=2)(lambda: (stamp(), bytes(LARGE))).remote()
+    assert get(origin.remote(model)) == 0
+    lose(cluster, node, data)
+    assert get([model, data])[0][0] == 1
+    assert len(warnings(cluster)) == 1
+
+
 @simulated(nodes=0)
 def test_a_lost_item_of_a_stream_whose_retry_has_differed_names_that_cause(cluster):
     @ftray.remote(**SPOT)
@@ -378,6 +465,7 @@ def test_a_lost_item_of_a_stream_whose_retry_has_differed_names_that_cause(clust
     node = start(cluster)
     items = stream.remote()
     first = next(items)
+    get(origin.remote(first))
     lose(cluster, node, first)
     for ref in (next(items), first):
         time.sleep(10)  # The stopped attempt ends meanwhile.
@@ -394,7 +482,8 @@ def test_the_death_of_a_stream_that_has_differed_is_no_unhandled_error(cluster):
 
     node = start(cluster)
     items = stream.remote()
-    node = lose(cluster, node, first := next(items))
+    get(origin.remote(first := next(items)))
+    node = lose(cluster, node, first)
     with pytest.raises(AttemptsDifferError):
         get(next(items))
     lose(cluster, node, first)

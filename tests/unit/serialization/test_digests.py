@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 from collections import namedtuple
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from types import SimpleNamespace
 
 import numpy as np
@@ -12,7 +14,7 @@ import pytest
 
 from ftray.lineage.comparison import digest_in
 from ftray.serialization.codec import deserialize, serialize
-from ftray.serialization.digests import comparable_form, digest_of, sample_of
+from ftray.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
 from ftray.wire.messages import INLINE, Value
 from ftray.wire.task_messages import SLICED
 from ftray.worker.execution.slicing import slice_returns
@@ -62,6 +64,8 @@ def test_what_a_worker_has_done_with_a_class_does_not_count(prefix_bytes):
     class Row:
         number: int
 
+    Row.__qualname__ = "Row"  # as at the top of a script
+
     def rows(number):
         return digest_of_value([bytes(prefix_bytes), Row(0), Row(number)])
 
@@ -105,6 +109,99 @@ def test_a_function_counts_with_its_code_and_the_values_that_it_has_captured():
     assert digest_of_value(lambda: lambda x: x + 1) == digest_of_value(lambda: lambda x: x + 1)
     assert digest_of_value(lambda: lambda x: x + 1) != digest_of_value(lambda: lambda x: x + 2)
     assert digest_of_value(lambda x: x in {1, 2}) != digest_of_value(lambda x: x in {1, 3})
+
+
+def test_the_attributes_and_captured_values_of_a_tasks_own_definitions_count():
+    def definitions(captured, of_class, of_function):
+        @dataclass
+        class Tile:
+            scale = of_class
+
+            def __call__(self):
+                return captured
+
+        def function():
+            pass
+
+        function.weight = of_function
+        return digest_of_value([Tile(), function])
+
+    assert definitions(0, 0, 0) == definitions(0, 0, 0)
+    assert len({definitions(0, 0, 0), definitions(1, 0, 0), definitions(0, 1, 0), definitions(0, 0, 1)}) == 4
+
+
+def digest_of_part(value):
+    digest = digest_of(comparable_form(value, serialize(value), is_part=True))
+    assert digest == digest_of_item(value, serialize(value))
+    return digest
+
+
+@dataclass(frozen=True)
+class Key:
+    number: int
+
+
+Pair = namedtuple("Pair", "left right")
+IMMUTABLE = [str, bytes, Decimal, Key, date.fromordinal, lambda number: (number,), lambda number: Pair(number, 0)]
+HOLDERS = [
+    tuple,
+    lambda items: items * 100,
+    lambda items: {"items": items, "array": np.zeros(3)},
+    lambda items: [SimpleNamespace(item=item) for item in items * 3],
+    lambda items: np.fromiter(items, object),
+]
+
+
+@pytest.mark.parametrize("make", IMMUTABLE)
+def test_it_does_not_count_which_equal_constants_of_a_part_are_one_object(make):
+    for holder in HOLDERS:
+        shared = digest_of_part(holder([make(500)] * 2))
+        assert shared == digest_of_part(holder([make(500), make(500)]))
+        assert shared != digest_of_part(holder([make(500), make(501)]))
+
+
+def test_a_part_counts_with_the_class_and_the_identity_of_each_instance():
+    first, second = SimpleNamespace(number=1), SimpleNamespace(number=2)
+    start = [first, second, *[Key, Pair] * 3]
+    assert len({digest_of_part([*start, last]) for last in (first, second, Key, Pair, int, 0, 1)}) == 7
+
+
+def test_parts_with_cycles_or_very_many_paths_have_digests():
+    def values(number):
+        looped = [number]
+        looped.append(looped)
+        node = SimpleNamespace(number=number)
+        node.parent = node
+        doubled = (number,)
+        for _ in range(60):
+            doubled = doubled, doubled
+        return looped, node, doubled
+
+    for first, again, other in zip(values(1), values(1), values(2)):
+        assert digest_of_part(first) == digest_of_part(again) != digest_of_part(other)
+
+
+@pytest.mark.slow
+def test_the_addresses_and_timings_in_fitted_models_do_not_count():
+    pytest.importorskip("sklearn")
+    from scipy import spatial, stats
+    from sklearn.feature_extraction.text import TfidfVectorizer
+    from sklearn.linear_model import Ridge
+    from sklearn.model_selection import GridSearchCV
+
+    def models(seed):
+        points = np.random.default_rng(seed).random((100, 2))
+        return [
+            TfidfVectorizer(stop_words=["the"]).fit([f"the word{seed}"]),
+            GridSearchCV(Ridge(), {"alpha": [1, 2]}, cv=2).fit(points, points[:, 0]),
+            spatial.KDTree(points),
+            stats.norm(seed),
+        ]
+
+    for first, again, other in zip(models(1), models(1), models(2)):
+        digest = digest_of_part(first)
+        stats.norm.rvs()
+        assert digest == digest_of_part(again) != digest_of_part(other), first
 
 
 def test_arrays_of_times_keep_their_units():

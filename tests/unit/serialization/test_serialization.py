@@ -581,6 +581,37 @@ def test_main_is_pickled_by_value() -> None:
     assert (function(), instance.get()) == (21, 21)
 
 
+def test_another_process_can_return_instances_of_classes_with_slots() -> None:
+    @dataclasses.dataclass(slots=True)
+    class Point:
+        x: float
+
+    @dataclasses.dataclass(slots=True, frozen=True)
+    class Frozen:
+        x: float
+
+    class Child(Point):
+        __slots__ = ()
+
+    class Private:
+        __slots__ = ("__x", "unset")
+
+        def __init__(self, x: float) -> None:
+            self.__x = x
+
+        x = property(lambda self: self.__x)
+
+    code = """
+    import sys
+    from ftray.serialization.codec import deserialize, serialize
+    sys.stdout.buffer.write(serialize([kind(1.5) for kind in deserialize(sys.stdin.buffer.read())]).to_bytes())
+    """
+    kinds = [Point, Frozen, Child, Private]
+    command = [sys.executable, "-c", textwrap.dedent(code)]
+    returned = deserialize(subprocess.check_output(command, input=serialize(kinds).to_bytes(), cwd=ROOT, timeout=30))
+    assert [(type(each), each.x) for each in returned] == [(kind, 1.5) for kind in kinds]
+
+
 def test_a_class_that_comes_back_stays_as_it_is() -> None:
     class Own:
         calls = 0
