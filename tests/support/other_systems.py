@@ -80,6 +80,7 @@ def pretend(system):
     sys.addaudithook(_hide_linux_folders)
     if system == "windows":
         _remove(ONLY_UNIX)
+        subprocess._USE_POSIX_SPAWN = False  # It has decided that at its import.
         sys.modules.update(dict.fromkeys(UNIX_MODULES))
         _separate_sockets_from_files()
 
