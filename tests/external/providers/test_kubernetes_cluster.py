@@ -28,7 +28,7 @@ VALUES = {
 JOB = """
 import os, sys
 import ftray
-from autoscaled_job import run_autoscaled_job
+from support.programs.autoscaled_job import run_autoscaled_job
 from ftray.admin.autoscaling import read_spec
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.locating import locate
