@@ -234,9 +234,10 @@ class Queue:
             return channel.request(kind, item, timeout)
         except BaseException:
             if channel.has_undone:
-                uninterrupted(self._follow_undo, channel)
+                self._follow_undo(channel)
             raise
 
+    @uninterrupted
     def _follow_undo(self, channel: HandleEnd) -> None:
         channel.has_undone = False
         self._giving_back += (unreported(channel.actor.read_channels.remote()),)
@@ -249,10 +250,11 @@ class Queue:
             wait([ref])  # unlike `get`, this does not warn about long waits, which are normal here
             return get(ref)
         except BaseException as error:
-            if ref is not None:
-                uninterrupted(self._take_back_if_interrupted, error, ref, take_back)
+            if ref is not None:  # A second signal's handler could raise in any other call here.
+                self._take_back_if_interrupted(error, ref, take_back)
             raise
 
+    @uninterrupted
     def _take_back_if_interrupted(self, error: BaseException, ref: ObjectRef[Any], method: str) -> None:
         if raised_by_handler(error) or not isinstance(error, Exception):
             self._take_back(ref, method)
@@ -263,9 +265,10 @@ class Queue:
         except Exception:
             raise
         except BaseException:  # an asyncio or trio cancellation
-            uninterrupted(self._take_back, ref, take_back)
+            self._take_back(ref, take_back)
             raise
 
+    @uninterrupted
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:
         unreported(ref)
         if self.actor is None:

@@ -7,15 +7,17 @@ the code that waits runs deferred handlers, and the code that unpickles must not
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import FrameType
-from typing import Any
+from types import CodeType, FrameType
+from typing import Any, TypeVar
 
 from ftray import system
 
+F = TypeVar("F", bound=Callable[..., Any])
 Handler = Callable[[int, FrameType | None], Any]
 
 deferred: dict[int, Handler] = {}
 """The signals that wait for a safe point of the main thread, each with the handler that it had when it arrived."""
+_uninterrupted_codes: set[CodeType] = set()
 
 
 def in_main_thread() -> bool:
@@ -26,13 +28,14 @@ def run_handler(handler: Handler, signum: int, frame: FrameType | None) -> Any:
     return handler(signum, frame)
 
 
-def uninterrupted(function: Callable[..., None], *arguments: Any) -> None:
-    """Defers signal handlers during a clean-up, unless it waits. Make it the first call in the `except` block."""
-    function(*arguments)
+def uninterrupted(function: F) -> F:
+    """Marks a short function during which signal handlers and a task's cancellation are deferred."""
+    _uninterrupted_codes.add(function.__code__)
+    return function
 
 
 def is_uninterrupted(frame: FrameType | None) -> bool:
-    while frame is not None and frame.f_code is not uninterrupted.__code__:
+    while frame is not None and frame.f_code not in _uninterrupted_codes:
         frame = frame.f_back
     return frame is not None
 

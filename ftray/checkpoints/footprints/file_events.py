@@ -30,6 +30,7 @@ from ftray.checkpoints.footprints.paths import Roots, is_users_module, paths_in_
 from ftray.checkpoints.footprints.records import FILES_MAX, Kind
 from ftray.checkpoints.footprints.task_files import Access, Use
 from ftray.checkpoints.watching import is_import
+from ftray.wire.user_signals import uninterrupted
 from ftray.worker.runtime.interrupts import WRAPPER_CODE
 
 PATTERNS_MAX = 16
@@ -80,7 +81,15 @@ def _hook(event: str, arguments: tuple[Any, ...]) -> None:
             pass  # The operation itself reports an invalid path.
 
 
+@cache
+def watch_attached_databases() -> None:
+    """Call it only in a process that defers its signal handlers."""
+    sqlite_attachments.wrap_connect(_authorize)
+
+
+@uninterrupted
 def _authorize(action: int, name: str | None, *_: object) -> int:
+    """SQLite would discard an exception from here, and refuse the statement."""
     if _attaching:
         _hook(_ATTACHED, ())
     if action == sqlite_attachments.SQLITE_ATTACH:
@@ -111,7 +120,6 @@ def _install() -> None:
     os.path.expanduser = watched_expanduser
     os.path.realpath = watched_realpath
     wrap_open()
-    sqlite_attachments.wrap_connect(_authorize)
     sys.addaudithook(_hook)
 
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from ftray import system
 from ftray.checkpoints.footprints import records
 from ftray.checkpoints.footprints.cached_files import Cache, CachedFiles
-from ftray.checkpoints.footprints.file_events import FileEvents, Origin
+from ftray.checkpoints.footprints.file_events import FileEvents, Origin, watch_attached_databases
 from ftray.checkpoints.footprints.paths import Roots, paths_in
 from ftray.checkpoints.footprints.records import EMPTY, Actor, File, Footprint, Kind, Union
 from ftray.checkpoints.footprints.task_files import Access, TaskFiles
@@ -133,6 +133,8 @@ class Tracer:
             self.roots = roots = Roots()
             self._cached = cached = CachedFiles(roots)
             self._events = FileEvents(roots, partial(self._is_wanted, cached), partial(self._on_access, cached))
+            if not self._runtime.is_driver:
+                watch_attached_databases()
 
     def close(self) -> None:
         if self._events is not None:

@@ -22,6 +22,7 @@ from types import CodeType, FrameType
 from ftray import system
 from ftray.backoff import Backoff
 from ftray.wire.signals import CANCEL_SIGNAL
+from ftray.wire.user_signals import is_uninterrupted
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, WRAPPER_CODE
 from ftray.worker.runtime.state import Runtime
@@ -87,7 +88,7 @@ class TaskInterrupts:
         # A late signal must change nothing: `self.target` may already name the next task.
         if not self._is_due(self.target) or not self._in_task(frame):
             return
-        if is_importing(frame, self._callers):
+        if is_importing(frame, self._callers) or is_uninterrupted(frame):
             return
         self.target = b""
         handler = system.get_signal_handler(signal.SIGINT)

@@ -70,7 +70,7 @@ reference that it has yet to build."""
 
 def _inside_runtime(frame: FrameType | None) -> bool:
     """Whether raising here could leave the runtime's tables half updated."""
-    if _holds_lock():
+    if _holds_lock() or is_uninterrupted(frame):
         return True
     while frame is not None:
         if frame.f_code in WAIT_SITES:
@@ -80,9 +80,7 @@ def _inside_runtime(frame: FrameType | None) -> bool:
         name = frame.f_globals.get("__name__", "")
         # A signal may interrupt the handling of another one. What counts then is where the first one arrived.
         if name.startswith(RUNTIME_MODULES) and (name not in _OWN_MODULES or frame.f_code is WRAPPER_CODE):
-            return (name not in CALLER_MODULES and name not in USER_FACING_MODULES) or is_uninterrupted(frame)
-        if frame.f_code is user_signals.uninterrupted.__code__:
-            return True
+            return name not in CALLER_MODULES and name not in USER_FACING_MODULES
         frame = frame.f_back
     return False
 

@@ -241,6 +241,38 @@ def test_threads_can_share_a_connection_to_a_database(project):
     assert set(project.run().values.values()) == {3000}
 
 
+def test_a_signal_or_a_cancellation_is_not_lost_while_sqlite_compiles_a_statement(project):
+    job = """
+        import signal, sqlite3
+        from pathlib import Path
+        def select(on_start):
+            database = sqlite3.connect(":memory:")
+            database.execute("create table t (n)")
+            try:
+                on_start()
+                while True: database.executescript("select n, n, n, n from t;" * 100)
+            except BaseException as error:
+                return type(error).__name__
+        @ftray.remote
+        def alarmed():
+            signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+            return select(lambda: signal.setitimer(signal.ITIMER_REAL, 0.01))
+        @ftray.remote
+        def cancelled():
+            Path("fifo").write_text(select(lambda: Path("started").write_text("")))
+        start()
+        os.mkfifo("fifo")
+        os.mkfifo("started")
+        errors = [ftray.get(alarmed.remote())]
+        running = cancelled.remote()
+        Path("started").read_text()
+        ftray.cancel(running)
+        show(errors=ftray.put(stamped([*errors, Path("fifo").read_text()])))
+    """
+    project.write({"job.py": job})
+    assert project.run().values == {"errors": ["ZeroDivisionError", "KeyboardInterrupt"]}
+
+
 def test_what_is_no_input_reruns_nothing(project):
     top = """
         import importlib.metadata, logging, sqlite3, subprocess, tempfile, traceback, uuid
