@@ -62,6 +62,8 @@ class Rerun(Struct, eq=False):
     last_needed: int = 0
     closed: bool = False
     """The generator was told to stop, because nothing more was needed."""
+    has_differed: bool = False
+    """An item differs while none is seen, so all may be replaced even if the first run did not reach its end."""
     passed: int = 0
     """The number of results that the rerun has yielded."""
     staged: dict[bytes, Resolution] = {}
@@ -72,7 +74,7 @@ class Rerun(Struct, eq=False):
     @property
     def is_staging(self) -> bool:
         """Whether yielded values that may differ become visible only when the rerun ends."""
-        return self.yielded.complete and not self.task.options.accept_differences
+        return (self.yielded.complete or self.has_differed) and not self.task.options.accept_differences
 
     @property
     def result_count(self) -> int:

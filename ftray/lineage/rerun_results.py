@@ -8,7 +8,7 @@ Rules
 - A rerun that yields its values is a *replay*. An item that is proven equal counts at once. The others are *staged*,
   and are judged together when the generator has ended with as many items as before.
 - A generator that was closed or had failed has no such number. Its items are judged one by one, and it is closed after
-  the last lost one.
+  the last lost one. But if one differs while none is seen, it is staged until it has as many items as before.
 """
 
 from __future__ import annotations
@@ -92,6 +92,8 @@ class RerunResults:
         is_wanted = self.wants_item(task, index, digest)
         if is_wanted or index in run.digests or task.task_id in self._recovery.uses.tasks:
             run.new_digests[index] = digest
+        if task.num_returns < 0 and not run.closed and task.task_id in self._recovery.uses.tasks:
+            run.has_differed |= are_different(run.digests.get(index, 0), digest)
         if is_wanted and run.is_staging and not are_equal(run.digests.get(index, 0), digest):
             run.staged[object_id] = value
         elif is_wanted:
@@ -99,6 +101,8 @@ class RerunResults:
             self._offer(run, index, value)
         if not run.is_staging and task.num_returns < 0:
             run.closed = run.closed or not self._needs_items_after(run, index)
+        elif run.has_differed and not run.yielded.complete:
+            run.closed = run.passed >= run.result_count
         elif index >= run.result_count:
             run.error = replay_error(task, run.result_count, index + 1)
         return run.error is None and not run.closed
@@ -142,6 +146,7 @@ class RerunResults:
         if run.error is None and (values or run.is_staging) and not self._judge(run, run.new_digests, is_whole=True):
             self._recovery.discard_staged(run)
             run.passed = 0
+            run.closed = False
             return False
         has_difference = not all(self._fits(run, index) for index in digests)
         for index, value in enumerate(values):
@@ -157,8 +162,11 @@ class RerunResults:
         run = self._recovery.run_of(task)
         if run is None:
             return error
-        if run.closed and not task.cancelled:
-            return None  # It has made all that was needed, whatever it did afterwards.
+        if run.closed and not task.cancelled:  # It has made all that was needed, whatever it did afterwards.
+            if error is not None and run.staged:
+                self._judge(run, run.new_digests, is_whole=True, may_wait=False)
+            self._offer_staged(run)
+            return None
         counts_items = task.num_returns < 0 and run.is_staging
         if raised and run.passed and counts_items:  # It is not the error of the items before it.
             error = replay_raised(task, run.result_count, run.passed, raised)
@@ -170,14 +178,17 @@ class RerunResults:
             run.passed = 0
         elif error is not None:
             self._judge(run, run.new_digests, is_whole=False)
+        self._offer_staged(run)
+        return error
+
+    def _offer_staged(self, run: Rerun) -> None:
         staged, run.staged = run.staged, {}
         for object_id, value in staged.items():
-            self._offer(run, item_index(object_id, task.num_returns), value)
-        return error
+            self._offer(run, item_index(object_id, run.task.num_returns), value)
 
     # --- differences -------------------------------------------------------------------------------------------------
 
-    def _judge(self, run: Rerun, digests: Digests, is_whole: bool) -> bool:
+    def _judge(self, run: Rerun, digests: Digests, is_whole: bool, may_wait: bool = True) -> bool:
         """Compares new values with the earlier ones, so that only results which may take theirs stay pending. Returns
         False if the rerun has to wait. `is_whole`: the attempt has made all results, and can replace another."""
         task = run.task
@@ -203,7 +214,7 @@ class RerunResults:
             )
         )
         self._recovery.effects.append(e.Differed(task, outcome))
-        if outcome is Outcome.WAITS and is_whole and task.actor is None:
+        if outcome is Outcome.WAITS and is_whole and may_wait and task.actor is None:
             run.waits_for = suspect
             return False
         if outcome in (Outcome.WAITS, Outcome.REFUSED):

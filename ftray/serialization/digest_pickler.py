@@ -33,23 +33,26 @@ _INCIDENTAL_IN_SKLEARN = frozenset(
 )
 
 
-def pickle_for_digest(value: Any, pickled_bytes: int) -> tuple[bytes, list[PickleBuffer]]:
-    """Returns the hash of the pickle, and its buffers. `pickled_bytes` is the size of the ordinary pickle."""
+def pickle_for_digest(value: Any, pickled_bytes: int) -> tuple[bytes, list[PickleBuffer]] | None:
+    """Returns the hash of the pickle and its buffers, or None if the value cannot be pickled a second time.
+    `pickled_bytes` is the size of the ordinary pickle."""
     context.is_for_digest = True
     try:
-        return _hashed(value, _ExpandingPickler, GROWTH_MAX * pickled_bytes + SPARE_BYTES)
-    except Exception as error:
-        if raised_by_handler(error):
-            raise
-        return _hashed(value, ValuePickler, inf)
+        expanded = _hashed(value, _ExpandingPickler, GROWTH_MAX * pickled_bytes + SPARE_BYTES)
+        return expanded or _hashed(value, ValuePickler, inf)
     finally:
         context.is_for_digest = False
 
 
-def _hashed(value: Any, kind: type[ValuePickler], bytes_max: float) -> tuple[bytes, list[PickleBuffer]]:
+def _hashed(value: Any, kind: type[ValuePickler], bytes_max: float) -> tuple[bytes, list[PickleBuffer]] | None:
     sink = _HashingSink(bytes_max)
     buffers: list[PickleBuffer] = []
-    kind(sink, buffers.append).dump(value)
+    try:
+        kind(sink, buffers.append).dump(value)
+    except Exception as error:
+        if raised_by_handler(error):
+            raise
+        return None
     return sink.hash.digest(), buffers
 
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from random import Random
 
 ROWS_PER_PIECE = 3
+DROPPED_MAPPER = 1
+"""This mapper's stream is dropped after its last item, and before its end."""
 RELAYED_MAPPER = 2
 """Tasks read the items of this mapper's stream while it runs, and free them."""
 
@@ -83,6 +85,8 @@ def pieces_of(dealer, step, mapper, count, size, seeded, options):
         return start(yield_rows, *args, returns=count)
     if dealer == "stream":
         items = start(yield_rows, *args, returns="streaming")
+        if mapper == {DROPPED_MAPPER}:
+            return [next(items, None) or items.completed() for _ in range(count)]
         pieces = [start(pass_on, item) if mapper == {RELAYED_MAPPER} else item for item in items]
         return [*pieces, *[items.completed()] * count][:count]
     if dealer == "dynamic":

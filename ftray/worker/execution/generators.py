@@ -360,16 +360,15 @@ class GeneratorRunner:
         owner = run.link.peer
         config = self._runtime.config
         object_id = item_id(message.task_id, message.num_returns, index)
-        sample = digest = 0
+        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
+        sample = 0
         if run.is_compared:
             form = comparable_form(item, serialized, is_part=True)
             # Another attempt may send it inline, if its pickle is smaller.
             is_small = sum(map(len, form.buffers)) <= config.inline_bytes_max
             sample = digest_of(form) if is_small else sample_of(form)
             if self._objects.needs_digests(message, owner):
-                digest = sample if is_small else digest_of(form)
-        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
-        value.digest = digest
+                value.digest = sample if is_small else digest_of(form)
         yielded = TaskYield(message.task_id, message.attempt, index, value, *self._objects.store_report())
         yielded.sample = sample
         return yielded

@@ -51,21 +51,14 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
         raise
 
 
-def _digests_of_irregular(results: list[Any], packed: list[Serialized]) -> dict[int, int]:
-    """The digests, by index, of the returns whose packed forms may differ although they are equal."""
+def _add_digests(values: list[Value], results: list[Any], packed: list[Serialized]) -> None:
+    """Hashes the stored and the irregular returns. Other slices get their checksums, and their container comes last."""
     are_parts = len(results) > 1
-    return {
-        index: digest_of(comparable_form(result, serialized, are_parts))
-        for index, (result, serialized) in enumerate(zip(results, packed))
-        if is_irregular(result, serialized, are_parts)
-    }
-
-
-def _add_digests(values: list[Value], digests: dict[int, int], container: Any) -> None:
-    """Gives the values their `digests`. Other slices get their checksums, and their container is the last value."""
-    for index, digest in digests.items():
-        values[index].digest = digest
-    if container is not None:
+    for value, result, serialized in zip(values, results, packed):
+        if value.kind == IN_STORE or is_irregular(result, serialized, are_parts):
+            value.digest = digest_of(comparable_form(result, serialized, are_parts))
+    if len(packed) > len(results):
+        container: Any = packed[-1]
         slices = [(value, checksum) for value, checksum in zip(values, container.checksums()) if value.kind == SLICE]
         for value, checksum in slices:
             value.digest = value.digest or checksum
@@ -171,7 +164,6 @@ class ResultWriter:
             return
         may_be_compared = count > 1 or packed[0].size > limit or message.attempt
         is_compared = may_be_compared and self._objects.needs_digests(message, link.peer)
-        digests = _digests_of_irregular(results, packed) if is_compared else {}
         values: list[Value] = []
         for index, serialized in enumerate(packed):
             refs: tuple[Ref, ...] = ()
@@ -192,10 +184,12 @@ class ResultWriter:
                     self._abandon(message.task_id, values)
                     raise
                 values[-1].refs = refs
-                if is_compared and index < count and index not in digests:
-                    digests[index] = digest_of(serialized)
         if is_compared:
-            _add_digests(values, digests, packed[count] if len(packed) > count else None)
+            try:
+                _add_digests(values, results, packed)
+            except BaseException:
+                self._abandon(message.task_id, values)
+                raise
         if kept:
             with runtime.lock:
                 runtime.process_releases()

@@ -417,6 +417,52 @@ def test_a_third_attempt_does_not_complete_a_replacement_that_was_seen(cluster, 
         get(refs[2])
 
 
+@pytest.mark.parametrize("use", ["none", "unseen reader", "seen"])
+@pytest.mark.parametrize("ending", ["dropped", "raises"])
+@simulated(nodes=0)
+def test_the_items_of_a_stream_that_has_not_reached_its_end_are_replaced_together(cluster, ending, use):
+    @ftray.remote(**SPOT, generator_backpressure_num_objects=1)
+    def stream():
+        for _ in range(3 if ending == "raises" else 1_000_000):
+            yield stamp()
+        raise ValueError
+
+    node = start(cluster)
+    items = stream.remote()
+    refs = [next(items) for _ in range(3)]
+    if ending == "raises":
+        ftray.wait([items.completed()])
+    del items
+    if use != "none":
+        refs[0] = ftray.remote(**STABLE)(lambda item: item[:1]).remote(refs[0])
+    if use == "seen":
+        get(refs[0])
+    lose(cluster, node, *refs)
+    if use == "seen":
+        with pytest.raises(AttemptsDifferError):
+            get(refs)
+    else:
+        assert len({item[0] for item in get(refs)}) == 1
+
+
+@pytest.mark.parametrize("returns", [2, "streaming"])
+@simulated(nodes=0)
+def test_a_value_that_pickling_changes_arrives_as_it_was_pickled_first(cluster, returns):
+    class Careless:
+        def __init__(self):
+            self.data = bytearray(LARGE)
+            self.cache = {}
+
+        def __getstate__(self):
+            self.data[0] += 1
+            del self.cache
+            return {"data": memoryview(self.data)}
+
+    start(cluster)
+    refs = ftray.remote(**SPOT, num_returns=returns)(lambda: [Careless(), Careless()]).remote()
+    assert [get(ref).data[0] for ref in refs] == [1, 1]
+
+
 def labelled(size):
     """An equal value in each attempt. Its labels are one object only in the first."""
     label = "label"
