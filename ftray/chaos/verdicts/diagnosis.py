@@ -178,12 +178,14 @@ def diagnose(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis:
     return Diagnosis(RESULTS, finding.text, hit.text, callee.described(), remedy)
 
 
-def _suspicion(finding: Finding, callee: Callee, remedy: str, facts: Facts) -> tuple[bool, bool, int]:
+def _suspicion(finding: Finding, callee: Callee, remedy: str, facts: Facts) -> tuple[bool, bool, int, bool]:
     named = finding.kind == "error" and re.search(rf"\b{re.escape(callee.name)}\b", finding.text) is not None
     if not callee.actor:
-        return named, bool(remedy), 4 if finding.kind == "file" else 2
+        # The readers of a value that has changed differ too, but later than the function that has made it.
+        may_be_reader = callee.name in facts.callees("differs")[1:] and not Effects(callee, facts)
+        return named, bool(remedy), 4 if finding.kind == "file" else 2, not may_be_reader
     forgets = facts.of("state", callee.name) or facts.of("variable", callee.name) or not callee.restarts
-    return named, bool(remedy), 0 if callee.durable else 3 if forgets else 1
+    return named, bool(remedy), 0 if callee.durable else 3 if forgets else 1, True
 
 
 def _of_error(finding: Finding, callee: Callee | None) -> str:

@@ -146,6 +146,13 @@ def test_a_huge_or_unreadable_value_has_no_digest() -> None:
 # --- attempts and replays ---------------------------------------------------------------------------------------------
 
 
+def test_the_function_that_has_differed_first_is_blamed_and_not_its_reader() -> None:
+    judge = Judge()
+    judge.facts.add([Fact("differs", "shuffle"), Fact("differs", "fold")])
+    hit = Hit("a node was killed", (Callee("fold"), Callee("shuffle")), node=True)
+    assert judge.diagnose(LESS, [hit]).culprit == "task shuffle"
+
+
 def test_attempts_that_differ_are_named_and_blamed_only_for_a_wrong_result() -> None:
     comparer = repeats.RepeatComparer()
     recorder = RepeatRecorder(comparer.add, lambda: "f", lambda task_id: task_id == b"aimed")
