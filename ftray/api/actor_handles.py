@@ -6,7 +6,7 @@ actor's metadata (`actor_facts.py`). Pickling a handle pickles that reference, s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 
@@ -34,11 +34,18 @@ if TYPE_CHECKING:
 class _Method:
     """One method of one actor with its call options, shared by `ActorMethod` objects."""
 
-    __slots__ = ("arity", "facts", "info", "name", "needs_key", "num_returns", "options", "retries", "was_checked")
+    __slots__ = (
+        "arity", "calls", "core", "facts", "handle_id", "info", "name", "needs_key", "num_returns", "options",
+        "retries", "was_checked",
+    )  # fmt: skip
 
     def __init__(self, name: str, facts: MethodFacts, handle: ActorHandle, info: FunctionInfo | None = None) -> None:
         actor = handle._ftray_facts
         config = handle._ftray_core.runtime.config
+        # Each call needs these three, and the attributes of a class with `__getattr__` are slow to read.
+        self.core: Core = handle._ftray_core
+        self.calls: ActorCalls = handle._ftray_calls
+        self.handle_id: bytes = handle._ftray_ref._id
         self.name = name
         self.facts = facts
         self.info = info or FunctionInfo(b"", f"{actor.class_name}.{name}", facts.name)
@@ -212,11 +219,6 @@ class ActorMethod(Method[P, R]):
         args = self._handle, self._method.name, msgspec.msgpack.encode(facts)
         return _load_method, (*args, self._idempotency_key) if self._idempotency_key else args
 
-    def __getattr__(self, name: str) -> NoReturn:
-        if name in ActorMethod.__slots__:
-            raise AttributeError(name)  # created without `__init__`
-        raise AttributeError(f"{self!r} is a method of an actor, and has no attribute {name!r}")
-
     def __repr__(self) -> str:
         return f"{self._handle!r}.{self._method.name}"
 
@@ -242,17 +244,17 @@ class ActorMethod(Method[P, R]):
         and TypeError if the arguments do not match the signature.
         """
         handle = self._handle
-        core: Core = handle._ftray_core
+        method = self._method
+        core = method.core
         if core is not process.core:
             check_current(handle._ftray_ref)
-        method = self._method
         arity = method.arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(method.info.name, args, kwargs)
         context = current_task.get() or core.runtime.root_context
         if method.needs_key and not self._idempotency_key and (context.is_repeated or not method.was_checked):
             method.was_checked = True
-            warn_if_repeated(core, context, handle._ftray_calls.actor_id, method.info.own_name)
+            warn_if_repeated(core, context, method.calls.actor_id, method.info.own_name)
         data, deps, holds, kept = pack(core, args, kwargs, method.info.name) if args or kwargs else NOTHING
         count = method.num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -262,7 +264,7 @@ class ActorMethod(Method[P, R]):
             count,
             method.retries,
             method.options,
-            (*holds, handle._ftray_ref._id),
+            (*holds, method.handle_id),
             b"",
             deps,
             None,
@@ -275,12 +277,12 @@ class ActorMethod(Method[P, R]):
         task.method = method.name
         task.idempotency_key = self._idempotency_key
         if core.runtime.outbox is not None and not handle._ftray_facts.durable:
-            task.actor = handle._ftray_calls
+            task.actor = method.calls
             if earlier := core.runtime.outbox.results_of_earlier_run(task, data):
                 return earlier
-        core.actors.submit(handle._ftray_calls, task, data)
+        core.actors.submit(method.calls, task, data)
         if core.on_actor_call is not None and not method.facts.read_only:
-            core.on_actor_call(core, handle._ftray_calls.actor_id, handle._ftray_facts, task)
+            core.on_actor_call(core, method.calls.actor_id, handle._ftray_facts, task)
         if kept:
             kept.clear()
         if count == 1:
