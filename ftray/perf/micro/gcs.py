@@ -21,7 +21,6 @@ from ftray.cluster_utils import Cluster
 from ftray.config import Config
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
-from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import Table, kv_key
 from ftray.perf.micro.measures import SETTLE_S, SLICE_S, WARM_UP_S, Samples
 from ftray.perf.processes import cpu_percent
@@ -29,6 +28,8 @@ from ftray.session import signals
 from ftray.wire.handshake import cluster_id_of
 from ftray.wire.reactor import Reactor
 
+NAMESPACE: Any = "benchmark"
+"""The previous release, on which `--other` runs this module, lacks the type of namespaces."""
 HEADS = 3
 WRITES = 200
 """The writes per latency sample, which is their median."""
@@ -76,7 +77,7 @@ class Clients:
 
     def begin_write(self, client: GcsClient, done: Callable[[Any], None]) -> None:
         self.written += 1
-        client.command(KvPut(Namespace("benchmark"), b"%d" % (self.written % 1000), b"v" * 100), done)
+        client.command(KvPut(NAMESPACE, b"%d" % (self.written % 1000), b"v" * 100), done)
 
     def write(self, client: GcsClient) -> float:
         """One write; returns its milliseconds."""
@@ -140,7 +141,7 @@ def reads_in_flight(system: Any) -> Samples:
     with started_heads() as clients:
         client = clients.client()
         clients.write(client)
-        key = kv_key(Namespace("benchmark"), b"1")
+        key = kv_key(NAMESPACE, b"1")
         yield from _rates(clients, lambda done: client.read(Table.KV, key, done), READS_IN_FLIGHT)  # type: ignore[arg-type]
 
 
