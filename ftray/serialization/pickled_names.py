@@ -28,6 +28,14 @@ PICKLED_AS = {
     "ftray.util.dask.callbacks": "ftray.util.dask.progress",
 }
 """The name in pickles, by the module that has the code."""
+MOVED_DEFINITIONS = (
+    "AcceleratorIds", "DynamicObjectRefGenerator", "ObjectRef", "ProgressBarCallback", "Refused", "Runner",
+    "_load_exception", "_load_memoryview", "_set_exception_state", "_unbound", "actor_class", "examine", "get_gpu_ids",
+    "hash_first", "hash_value", "imported", "load_map", "load_ref", "load_sentinel", "load_storage",
+    "make_cached_function", "make_class", "make_forward_ref", "make_function", "make_type_alias", "set_class_state",
+    "set_function_state",
+)  # fmt: skip
+"""What pickles look up under the former names of these modules."""
 
 
 def stable_name(definition: T) -> T:
@@ -53,7 +61,8 @@ class _Alias(ModuleType):
         self._target = target
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):  # Tools that scan `sys.modules` must not trigger the import.
+        # To name a compiled function, pickle asks all of `sys.modules` for it. That must not import Dask.
+        if name not in MOVED_DEFINITIONS:
             raise AttributeError(name)
         return getattr(import_module(self._target), name)
 

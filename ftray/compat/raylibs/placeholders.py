@@ -56,7 +56,8 @@ class _Placeholder(Loader):
             raise ImportError(self._reason)
 
         def attribute(name: str) -> NoReturn:
-            if name.startswith("_"):  # Tools such as pickle and inspect look for these in all modules.
+            # Tools look for private names in all modules, and picklers for the names of compiled functions.
+            if name.startswith("_") or _module_of(sys._getframe(1)).startswith(("cloudpickle", "pickle")):
                 raise AttributeError(name)
             refuse()
 

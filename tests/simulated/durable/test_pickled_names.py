@@ -24,7 +24,7 @@ from support.simulation import simulated
 import ftray
 from ftray.checkpoints.stubs import LOADER
 from ftray.durable.pickling.actor_state import StateCodec
-from ftray.serialization.pickled_names import PICKLED_AS
+from ftray.serialization.pickled_names import MOVED_DEFINITIONS, PICKLED_AS
 from ftray.util.placement_group import placement_group
 from ftray.util.queue import Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
@@ -71,6 +71,30 @@ def test_the_definitions_with_a_stable_name_are_listed(module):
     names = re.findall(r"^@stable_name\n(?:@.*\n)*(?:def|class) (\w+)", source, re.MULTILINE)
     assert names
     assert {f"{PICKLED_AS[module]}:{name}" for name in names} - LISTED == set()
+
+
+def test_the_former_names_of_modules_serve_all_their_listed_definitions():
+    former = tuple(f"{name}:" for module, name in PICKLED_AS.items() if name != module)
+    assert set(MOVED_DEFINITIONS) == {line.partition(":")[2] for line in LISTED if line.startswith(former)}
+
+
+PICKLE_A_COMPILED_FUNCTION = """
+import sys, types
+from ftray.compat.raylibs.placeholders import _Placeholder
+from ftray.serialization.codec import deserialize, serialize
+
+sys.modules["dask"] = None  # It is not installed.
+_Placeholder("refused").exec_module(sys.modules.setdefault("ray.data", types.ModuleType("ray.data")))
+library = sys.modules["library"] = types.ModuleType("library")
+library.compiled = type("Compiled", (), {"__module__": None, "__reduce__": lambda self: "compiled"})()
+assert deserialize(serialize(library.compiled).to_bytes()) is library.compiled
+assert "ftray.checkpoints.api.functions" not in sys.modules
+"""
+
+
+def test_the_search_for_the_module_of_a_compiled_function_imports_nothing():
+    done = subprocess.run([sys.executable, "-c", PICKLE_A_COMPILED_FUNCTION], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_the_loader_of_large_checkpoints_is_listed():
