@@ -50,7 +50,10 @@ def test_start_status_and_stop_for_scripts(shell: Shell) -> None:
     assert status["node"]["labels"] == {"zone": "b"}
     assert status["resources"]["total"]["CPU"] == 1 and status["resources"]["total"]["disk"] == 2
     assert status["store"]["capacity_bytes"] == 64 << 20
-    assert status == {**shell.ask("status", "--address", head["address"]), "workers": status["workers"]}
+    by_address = shell.ask("status", "--address", head["address"])
+    for each in (status, by_address, *status["nodes"], *by_address["nodes"]):
+        del each["workers"]  # They may still be starting.
+    assert status == by_address
     shell.ask("status", "--address", "127.0.0.1:1", code=3)
     assert f"{head['address']} leader the only head" in " ".join(shell.run("heads", "list").stdout.split())
     assert [row["pid"] for row in shell.ask("stop")["stopped"]] == [head["pid"]]
