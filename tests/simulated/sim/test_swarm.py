@@ -264,7 +264,7 @@ def test_a_seeded_shuffle_fails_if_digests_cover_the_pickles_of_classes(monkeypa
     steps = [Shuffle(1, padding=110_000, dealer="returns", seeded=True, reads=True)]
     faulted = scenario(steps, Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0), pause_ms=50.0)
     passed(faulted)
-    monkeypatch.setattr("ftray.serialization.codec._SerializedWithCode.has_code", False)
+    monkeypatch.setattr("ftray.serialization.by_value.named", lambda parts, thing: parts)
     assert "AttemptsDifferError" in run_scenario(faulted).message
 
 
