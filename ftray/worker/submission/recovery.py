@@ -243,7 +243,7 @@ class Recovery:
         elif isinstance(effect, e.SearchCopies):
             self._search(effect)
         elif isinstance(effect, e.CopyToOwner):
-            self._copy_here(effect.object_ids)
+            self.copy_here(effect.object_ids)
         elif isinstance(effect, e.Resubmit):
             if self._logic.on_submitting(effect.task):
                 log.debug("%s is resubmitted to reconstruct its result", effect.task.function.name)
@@ -269,7 +269,7 @@ class Recovery:
         ask = partial(FindCopies, object_ids=search.value_ids, origins=search.origins)
         self._raylet.request(ask, partial(self._on_searched, search))
 
-    def _copy_here(self, object_ids: tuple[bytes, ...]) -> None:
+    def copy_here(self, object_ids: tuple[bytes, ...]) -> None:
         entries = self._runtime.states.entries
         value_id = self._runtime.states.value_id
         stored = {value_id(x): self._store.locate(entries[x]) for x in object_ids if value_id(x)}

@@ -283,6 +283,8 @@ class StreamManager:
             self.hold_contained(object_id, message, worker_id, endpoint)
             self._runtime.run_effects()
         self._objects.take_value(object_id, message.value, payload)
+        if message.index < record.state.read:  # The copies that its readers had of the earlier value are freed.
+            self._recovery.copy_here((object_id,))
         return True
 
     def hold_contained(

@@ -445,6 +445,25 @@ def test_the_items_of_a_stream_that_has_not_reached_its_end_are_replaced_togethe
         assert len({item[0] for item in get(refs)}) == 1
 
 
+@simulated(nodes=0)
+def test_an_item_that_a_retry_has_made_again_survives_a_second_loss_without_its_generator(cluster):
+    @ftray.remote(**SPOT, generator_backpressure_num_objects=1)
+    def stream():
+        while True:
+            yield bytes(LARGE)
+
+    node = start(cluster)
+    items = stream.remote()
+    first = next(items)
+    assert get(ftray.remote(**STABLE)(lambda item: len(item)).remote(first)) == LARGE
+    node = lose(cluster, node, first)
+    for _ in range(5):
+        next(items)
+    ftray.cancel(items)
+    lose(cluster, node, items.completed())
+    assert get(first) == bytes(LARGE)
+
+
 @pytest.mark.parametrize("returns", [2, "streaming"])
 @simulated(nodes=0)
 def test_a_value_that_pickling_changes_arrives_as_it_was_pickled_first(cluster, returns):
