@@ -142,13 +142,18 @@ def claim_at_once(self, key, replica, on_replica=takeover.Takeovers._on_replica)
     on_replica(self, key, b"" if replica in self._view.peers() else replica)
 
 
+def another_host(self, worker_id):
+    self._records.confine = nothing
+    return self._view.best_host(lambda node_id: node_id != self._records.replica) or self._view.best_host(bool)
+
+
 def nothing(*args):
     pass
 
 
 MISTAKES = {
     "a live replica is not waited for": (takeover.Takeovers, "_on_replica", claim_at_once, "reports .* dead|two succ"),
-    "any host will do": (owners.Owners, "_host_for", lambda self, _: b"".join(self._view.hosts()[-1:]), "two|dead"),
+    "any host will do": (owners.Owners, "_host_for", another_host, "two|dead|still waits"),
     "answers precede naming": (replication.Replication, "_answer", answer_before_naming, "is answered before"),
     "successors are not asked": (roll_calls.LocalRollCalls, "on_successor_ready", nothing, "has missed"),
     "a dead node is waited for": (roll_calls.RollCalls, "on_node_death", nothing, "still waits|delays the readers"),

@@ -80,6 +80,7 @@ class Leader:
             replica.state, now_ms, config.heartbeat_timeout_ms, config.node_late_ms, config.node_timeout_max_ms
         )
         self._free_nodes = FreeNodes()
+        self._announced_suspects: list[bytes] = []
         self._health_due = False
         self._ended = False
 
@@ -115,6 +116,7 @@ class Leader:
         if message.actors is not None:
             self.actors.on_node_report(self._replica.state, node_id, message.actors)
         self.groups.on_node_report(self._replica.state, node_id, message.held)
+        self._send_to_node(node_id, self.describe_loads((), {}), b"")  # It may have missed a change of the suspects.
         self._wake()
 
     def on_node_closed(self, node_id: bytes) -> None:
@@ -159,7 +161,18 @@ class Leader:
             most = 2 * self.health.unexpected_suspects() > self.health.tracked_count
             failovers = self.durable_actors.fail_over(state, suspects, most, actors.placement, actors.is_connected)
             proposed |= self._run_effects(failovers)
+        if checks_health:
+            self._announce_suspects()
         return proposed
+
+    def _announce_suspects(self) -> None:
+        """A node that is cut off only from the heads looks healthy to its peers, but is about to be declared dead."""
+        if (suspects := self.health.suspects()) != self._announced_suspects:
+            self._announced_suspects = suspects
+            message = self.describe_loads((), {})
+            for node_id in self.actors.placement.nodes():
+                if not self.actors.placement.is_silent(node_id):
+                    self._send_to_node(node_id, message, b"")
 
     def next_wake_ms(self) -> float:
         """When `plan` should be called at the latest."""

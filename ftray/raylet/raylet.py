@@ -549,6 +549,8 @@ class Raylet:
             self.jobs.end(message.job_id)
         elif isinstance(message, GcsLoads):
             self.far.on_answer(message)
+            if message.with_room is None:
+                self.succession.handle(self.succession.logic.records.on_leaders_suspects, message.suspects)
         elif isinstance(message, GroupMessage):
             self.groups.on_request(message)
         else:

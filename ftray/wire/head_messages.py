@@ -130,7 +130,7 @@ class GcsPing(Message, tag=69):
 
 
 class GcsLoads(Message, tag=153):
-    """To a raylet: what the leader knows from heartbeats."""
+    """To a raylet: what the leader knows from heartbeats. Also sent unasked, when the suspects change."""
 
     with_room: tuple[bytes, ...] | None
     """Nodes that have room for the work; None if no work was named."""

@@ -48,14 +48,15 @@ class NodeView(Protocol):
     def stays(self, node_id: bytes) -> bool:
         """Whether the peer is not draining, and does not end with a driver."""
 
-    def hosts(self) -> list[bytes]:
-        """The linked peers that stay and are not suspect, in the order of `scheduling/copy_placement.py`."""
+    def best_host(self, is_eligible: Callable[[bytes], bool]) -> bytes:
+        """The first eligible peer in the order of `scheduling/copy_placement.py` that is linked, stays and is not
+        suspect; empty if there is none."""
 
     def is_exposed(self, replica: bytes) -> bool:
         """Whether records here and on that node should also be on a stable one."""
 
-    def stable_peer(self) -> bytes:
-        """The best stable peer that stays and is not suspect, linked or not; empty if there is none."""
+    def stable_peer(self, is_avoided: Callable[[bytes], bool]) -> bytes:
+        """The best stable peer that stays and is neither suspect nor avoided, linked or not; empty if there is none."""
 
 
 class After(Struct):

@@ -83,6 +83,8 @@ class NodeSuccession:
                 self.replica.on_copy(node_id, message)
             case RecordsHeld():
                 self.records.on_held(node_id, message)
+                if message.reaches_gcs:
+                    self.owners.probes.on_reached(node_id)
             case KeepRecords():
                 self.replica.on_keep(node_id, message)
             case StartSuccessor():

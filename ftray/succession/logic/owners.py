@@ -12,7 +12,7 @@ Rules
 - A draining node keeps asking for a successor while any other node lives, even if all are suspect or their links break.
   It asks a second node only when the first has died, and no claim lists the owner: there would be two successors.
 - For the same reason it asks only its named record replica about an owner that has records. Any other node's successor
-  could be unknown to the replica when this node dies.
+  could be unknown to the replica when this node dies. It probes the replica first (`host_probes.py`).
 - It announces the owner as its own before it asks. If the host dies unconfirmed, the other nodes then point their
   processes back to it. These may know only the host's endpoint, and would consider the owner dead.
 - The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
@@ -37,6 +37,7 @@ import msgspec
 from ftray.gcs.state.commands import OwnerMoved
 from ftray.succession.logic import effects as e
 from ftray.succession.logic.generations import after_crash
+from ftray.succession.logic.host_probes import HostProbes
 from ftray.succession.logic.machine import step
 from ftray.succession.logic.phases import (
     DELEGATED,
@@ -143,6 +144,7 @@ class Owners:
         self._view = view
         self._emit = emit
         self._records = records
+        self.probes = HostProbes(emit, records)
         self.by_id: dict[bytes, Owner] = {}
         """All that are neither ORIGINAL nor GONE."""
         self._gone: dict[bytes, None] = {}
@@ -320,7 +322,7 @@ class Owners:
             pause = pause or start.borrowers is not None or start.failures > 0
             self._emit(e.After(WAIT_MS if pause else 0, partial(self._begin, worker_id)))
 
-    def _begin(self, worker_id: bytes) -> None:
+    def _begin(self, worker_id: bytes, probed_host: bytes = b"") -> None:
         view = self._view
         start = self.start_of(worker_id)
         if self.phase_of(worker_id) is not WAITING or view.is_stopping() or view.has_process(worker_id):
@@ -337,12 +339,10 @@ class Owners:
         elif self.by_id[worker_id].held_by:
             pass  # until `_release`
         elif need is Need.SURE and (host := self._host_for(worker_id)):
-            owner = self._move(worker_id, DELEGATED, start)
-            owner.delegate = host
-            owner.delegated_moves = owner.moves
-            owner.node_id, owner.endpoint = view.node_id, view.endpoint_for(worker_id)
-            self._emit(e.Broadcast(self.announcement(worker_id)))
-            self._request(worker_id)
+            if worker_id in self._records.own and host != probed_host:
+                self.probes.ask(partial(self._begin, worker_id, host))
+            else:
+                self._delegate(worker_id, start, host)
         else:
             self._begin_later(worker_id, pause=True)
 
@@ -383,10 +383,18 @@ class Owners:
 
     def _host_for(self, worker_id: bytes) -> bytes:
         if worker_id not in self._records.own:
-            return next(iter(self._view.hosts()), b"")
-        if host := self._records.named_host():
+            return self._view.best_host(lambda node_id: True)
+        return self._records.named_host()
+
+    def _delegate(self, worker_id: bytes, start: Start, host: bytes) -> None:
+        if worker_id in self._records.own:
             self._records.confine(worker_id)
-        return host
+        owner = self._move(worker_id, DELEGATED, start)
+        owner.delegate = host
+        owner.delegated_moves = owner.moves
+        owner.node_id, owner.endpoint = self._view.node_id, self._view.endpoint_for(worker_id)
+        self._emit(e.Broadcast(self.announcement(worker_id)))
+        self._request(worker_id)
 
     def _request(self, worker_id: bytes) -> None:
         owner = self.by_id[worker_id]

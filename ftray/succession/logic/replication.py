@@ -10,6 +10,7 @@ Rules
   The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile,
   and for `DIAL_MS` while the wanted stable node is dialled: a mass loss would take any other replica with this node.
 - A replica that is full is replaced too, if another node is usable. It is tried again when half the records are gone.
+- So is one that the leader suspects, although this node hears it: it could write no claim.
 - A naming counts only if the GCS still lists this node afterwards. Else the old replica may be taking over already.
 - A node writes an empty name before its first one, so a node that was declared dead cannot begin to have a replica.
 - Programs never stop for lack of a replica: with no usable node, or no GCS leader for `NAMING_MS`, owners are answered
@@ -26,7 +27,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -95,6 +96,9 @@ class Replication:
         self._former: list[bytes] = []
         self.full: dict[bytes, int] = {}
         """The nodes that have said that they are full, each with the number of this node's records at that time."""
+        self._late: set[bytes] = set()
+        """The nodes that have failed a probe (`host_probes.py`)."""
+        self._leaders_suspects: frozenset[bytes] = frozenset()
         self._dialled = b""
         """The stable node that is wanted as the replica, while it has no link."""
         self._awaited_dial: object | None = None
@@ -179,7 +183,7 @@ class Replication:
     def on_fenced(self) -> list[bytes]:
         """Forgets everything, without telling the replica. Returns the owners that it may take over."""
         owners = [worker_id for worker_id, records in self.own.items() if records.needs_successor]
-        for table in (self.own, self._only_at, self._former, self._waiting, self.full):
+        for table in (self.own, self._only_at, self._former, self._waiting, self.full, self._late):
             table.clear()
         self.replica = b""
         self.incarnation = 0
@@ -210,7 +214,23 @@ class Replication:
     def on_node_death(self, node_id: bytes) -> None:
         self._only_at = {x: b"" if host == node_id else host for x, host in self._only_at.items()}
         self.full.pop(node_id, None)
+        self._late.discard(node_id)
         self.on_link_changed(node_id)
+
+    def avoid(self, node_id: bytes) -> None:
+        """Prefers any other node as the replica."""
+        self._late.add(node_id)
+        self.review()
+
+    def on_leaders_suspects(self, node_ids: Iterable[bytes]) -> None:
+        self._leaders_suspects = frozenset(node_ids)
+        self.review()
+
+    def _is_avoided(self, node_id: bytes) -> bool:
+        return node_id in self.full or node_id in self._late or node_id in self._leaders_suspects
+
+    def _is_preferred(self, node_id: bytes) -> bool:
+        return self._view.knows_us(node_id) and not self._is_avoided(node_id)
 
     def _count_records(self) -> int:
         return sum(len(each.items) for each in self.own.values())
@@ -223,9 +243,7 @@ class Replication:
     def review(self) -> None:
         """Chooses the replica, and sends it everything if its link is new. Any change among the peers may call this."""
         replica = self._choose() if self.own or self.replica else b""
-        stable = self._view.stable_peer() if self.own and self._view.is_exposed(replica) else b""
-        if stable in self.full:
-            stable = b""
+        stable = self._view.stable_peer(self._is_avoided) if self.own and self._view.is_exposed(replica) else b""
         if stable:
             self._emit(Connect(stable))
         self._await_dial(b"" if stable and self._view.is_linked(stable) and self._view.knows_us(stable) else stable)
@@ -263,13 +281,13 @@ class Replication:
             return b""
         is_reachable = view.is_linked(replica) and not view.is_suspect(replica)
         is_kept = is_reachable and view.stays(replica)
-        has_room = replica not in self.full
+        is_avoided = self._is_avoided(replica)
         if is_reachable and replica in self._only_at.values():
             return replica
-        if is_kept and has_room and not view.is_exposed(replica):
+        if is_kept and not is_avoided and not view.is_exposed(replica):
             return replica
-        if self.own and (best := min(filter(view.knows_us, view.hosts()), key=self.full.__contains__, default=b"")):
-            is_better = best not in self.full and (not has_room or not view.is_exposed(best))
+        if self.own and (best := view.best_host(self._is_preferred) or view.best_host(view.knows_us)):
+            is_better = not self._is_avoided(best) and (is_avoided or not view.is_exposed(best))
             return replica if is_kept and not is_better else best
         return replica if replica in view.peers() and view.stays(replica) else b""
 
@@ -313,12 +331,15 @@ class Replication:
             self._release_former()
             self._answer()
 
+    def ask_replica_to_reach_gcs(self) -> None:
+        if self._is_open:
+            self._queue(KeepRecords(0, self.incarnation, tuple(self.own), tests_gcs=True))
+            self._tested_at = self._sent
+
     def _test_gcs(self, choice: int, wait_ms: float) -> None:
         if choice == self._choices and self.phase is NAMING:
             self._has_reached = False
-            if self._is_open:
-                self._queue(KeepRecords(0, self.incarnation, tuple(self.own), tests_gcs=True))
-                self._tested_at = self._sent
+            self.ask_replica_to_reach_gcs()
             self._emit(After(wait_ms, partial(self._on_late, choice)))
 
     def _on_late(self, choice: int) -> None:

@@ -106,16 +106,16 @@ class View:
     def stays(self, node_id: bytes) -> bool:
         return self._cluster.stays(node_id)
 
-    def hosts(self) -> list[bytes]:
+    def best_host(self, is_eligible: Callable[[bytes], bool]) -> bytes:
         usable = [x for x in self._peers.linked if self.is_linked(x) and not self.is_suspect(x) and self.stays(x)]
-        return self._peers.domains.rank(usable, (self.node_id,), self.node_id, len(usable))
+        return next(iter(self._peers.domains.rank(filter(is_eligible, usable), (self.node_id,), self.node_id, 1)), b"")
 
     def is_exposed(self, replica: bytes) -> bool:
         return self._peers.domains.is_exposed((self.node_id, replica))
 
-    def stable_peer(self) -> bytes:
+    def stable_peer(self, is_avoided: Callable[[bytes], bool]) -> bytes:
         domains = self._peers.domains
-        able = (x for x in domains.stable if self._peers.reachable(x) and self.stays(x))
+        able = (x for x in domains.stable if self._peers.reachable(x) and self.stays(x) and not is_avoided(x))
         return next(iter(domains.rank(able, (self.node_id,), self.node_id, 1)), b"")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
+from support.aimed_faults import Partition, isolation_of
 from support.processes import wait_for_file, wait_until
 from support.simulation import TIMEOUT_S, simulated
 
@@ -121,6 +122,45 @@ def lend(seconds):
 
 def successors(cluster):
     return [core for _, core in cluster.world.cluster.cores() if core.peers.is_successor]
+
+
+@pytest.mark.parametrize(
+    ("cut_from", "after_s", "ending"), [("heads", 0, "stop_node"), ("all", 0, "stop_node"), ("heads", 2, "kill_node")]
+)
+@simulated(nodes=2, stable=True)
+def test_an_owners_objects_survive_a_record_replica_that_is_about_to_be_declared_dead(
+    cluster, cut_from, after_s, ending
+):
+    a = cluster.add_node(resources={"a": 9})
+    (ref,) = ftray.get(ftray.remote(**A)(lambda: [ftray.put(bytes(1_000))]).remote())
+    records = a.node.raylet.succession.logic.records
+    wait_until(lambda: records.is_protected, TIMEOUT_S, "the records have a replica")
+    hosts = cluster.world.cluster
+    (replica,) = (x for x in hosts.hosts if x.node.raylet.info.node_id == records.replica)
+    if cut_from == "heads":
+        Partition(cluster, [replica], hosts.heads, both_ways=True).begin()
+    else:
+        isolation_of(cluster, replica).begin()
+    time.sleep(after_s)
+    getattr(cluster, ending)(a)
+    wait_until(lambda: sum(not x["Alive"] for x in ftray.nodes()) == 2, TIMEOUT_S, "both nodes are dead")
+    cluster.kill_node(replica)
+    assert ftray.get(ftray.remote(lambda refs: len(ftray.get(refs[0]))).remote([ref])) == 1_000
+
+
+@simulated(nodes=1, stable=True, seeds=range(3))
+def test_records_go_from_a_stable_node_that_is_cut_off_to_another_stable_one(cluster):
+    (stable,) = cluster.nodes
+    cluster.labels = {"ray.io/market-type": "spot"}
+    spots = [cluster.add_node(resources={name: 9}) for name in "abcd"]
+    (ref,) = ftray.get(ftray.remote(**A)(lambda: [ftray.put(bytes(SIZE // 100))]).remote())
+    Partition(cluster, [stable], cluster.world.cluster.heads, both_ways=True).begin()
+    time.sleep(2.0)
+    for each in spots:
+        cluster.kill_node(each)
+    wait_until(lambda: sum(x["Alive"] for x in ftray.nodes()) == 1, TIMEOUT_S, "only the head lives")
+    cluster.add_node()
+    assert ftray.get(ftray.remote(lambda refs: len(ftray.get(refs[0]))).remote([ref])) == SIZE // 100
 
 
 @simulated(nodes=0, settings={"owner_fate_sharing": 1}, stable=True)

@@ -219,6 +219,7 @@ class Node:
         self.when_decided = deque()
         self.timers = []
         self.expiries = []
+        self.probe_timers = deque()
         self.barriers = []
 
     def __repr__(self):
@@ -272,15 +273,16 @@ class Node:
     def stays(self, node_id):
         return node_id not in self.leaving
 
-    def hosts(self):
+    def best_host(self, is_eligible):
         usable = (x for x in self.alive if self.is_linked(x) and not self.is_suspect(x) and self.stays(x))
-        return sorted(usable, key=lambda x: (self.is_exposed(x), x < self.node_id, x))
+        return min(filter(is_eligible, usable), key=lambda x: (self.is_exposed(x), x < self.node_id, x), default=b"")
 
     def is_exposed(self, replica):
         return self.stable not in (None, self.node_id, replica)
 
-    def stable_peer(self):
-        return self.stable if self.stable in self.alive and not self.is_suspect(self.stable) else b""
+    def stable_peer(self, is_avoided):
+        stable = self.stable
+        return stable if stable in self.alive and not self.is_suspect(stable) and not is_avoided(stable) else b""
 
     @property
     def stable(self):
@@ -301,6 +303,8 @@ class Node:
 
     def carry_out(self, effect):
         match effect:
+            case e.After(_, partial(func=method) as event) if method == self.owners.probes._on_late:
+                self.probe_timers.append(event)
             case e.After(delay_ms, event):
                 (self.expiries if delay_ms == KEEP_MS else self.timers).append(event)
             case e.Send(node_id, message, payload) if node_id in self.alive:
@@ -687,6 +691,8 @@ class World:
             yield ("gcs", own), lambda node: node.handle(node.replies.popleft()), node
         if node.timers:
             yield ("timers", own), Node.fire, node
+        if node.probe_timers:
+            yield ("probes", own), lambda node: node.handle(node.probe_timers.popleft()), node
         for process in node.procs.values():
             if process.outbox:
                 yield None, node.read_from, process
@@ -897,7 +903,7 @@ class World:
             left = node.owners.pending() or logic.undecided or logic.roll_calls.calls or logic.local_calls.questions
             assert not left, f"{node} still waits for {left}"
             assert not node.draining, f"{node} cannot leave"
-            if logic.records.own and node.hosts():
+            if logic.records.own and node.best_host(bool):
                 assert logic.records.is_protected, f"{node} has no named replica"
         for worker_id, each in self.identities.items():
             if (process := self.serving(worker_id)) is None:

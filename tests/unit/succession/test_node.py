@@ -24,8 +24,10 @@ class Script(World):
 
     def __init__(self, seed=0):
         super().__init__(4, seed)
+        self.trace = []
         self.speeds.clear()
         self.speeds.default_factory = lambda: 1
+        self.speeds.update({("probes", x): 1e-9 for x in self.nodes})  # A probe is late only if it is held back.
         self.a, self.b, self.c, self.d = (self.nodes[x] for x in sorted(self.nodes))
         self.owner = self.start(self.a)
         self.borrower = self.start(self.d)
@@ -44,10 +46,16 @@ class Script(World):
         self.run(until=lambda: self.phase_at(node) is phase)
         assert self.phase_at(node) is phase
 
+    def drain_after_probe(self, node):
+        """Drains a node whose replica has answered its probe just before the channels were held back."""
+        self.drain(node)
+        self.run(until=lambda: node.probe_timers)
+        node.handle(node.owners.probes.on_reached, node.logic.records.replica)
+
     def move_unconfirmed(self):
         """`a` drains, and its owner's successor serves on `b`. `d` does not hear of it, so `a` gets no reply."""
         self.hold("link", self.b, self.d)
-        self.drain(self.a)
+        self.drain_after_probe(self.a)
         self.run()
         assert (self.phase_at(self.a), self.phase_at(self.b)) == (DELEGATED, SERVING)
 
@@ -159,6 +167,21 @@ def test_a_draining_node_waits_while_all_others_are_suspect(world):
     world.settle_on(world.c)
 
 
+def test_a_draining_node_asks_no_host_that_cannot_reach_the_gcs(world):
+    world.hold("gcs", world.b)
+    world.drain(world.a)
+    world.run_until(world.c, SERVING)
+    world.settle_on(world.c)
+
+
+def test_a_draining_node_asks_its_replica_if_no_node_reaches_the_gcs(world):
+    for node in world.nodes.values():
+        world.hold("gcs", node)
+    world.drain(world.a)
+    world.run_until(world.b, SERVING)
+    world.settle_on(world.b)
+
+
 def test_a_lost_request_is_repeated_on_a_new_link_and_goes_to_no_other_node(world):
     world.drain(world.a)
     world.run_until(world.a, DELEGATED)
@@ -181,9 +204,9 @@ def test_a_repeated_request_is_confirmed_and_starts_no_second_successor(world):
 
 
 def test_the_request_goes_to_another_node_when_the_first_has_died(world):
-    world.hold("link", world.a, world.b)
     world.drain(world.a)
     world.run_until(world.a, DELEGATED)
+    world.hold("link", world.a, world.b)
     world.stop(world.b)
     world.settle_on(world.c)
 
@@ -337,7 +360,7 @@ def test_a_fenced_host_does_not_report_an_owner_dead_that_its_requester_starts_a
     world.hold("gcs", world.b)  # so it names no replica
     world.hold("workers", world.b)
     world.hold("watch", world.a)
-    world.drain(world.a)
+    world.drain_after_probe(world.a)
     world.run()
     world.b.requests.clear()
     world.declare_dead(world.b)
@@ -351,7 +374,7 @@ def test_a_fenced_host_does_not_report_an_owner_dead_that_its_requester_starts_a
 def test_a_replica_that_a_dead_host_names_late_starts_no_second_successor(world):
     for what, node in (("gcs", world.b), ("watch", world.b), ("watch", world.c), ("workers", world.b)):
         world.hold(what, node)
-    world.drain(world.a)
+    world.drain_after_probe(world.a)
     world.run()
     world.suspect(world.a, world.c.node_id)
     world.declare_dead(world.b)
@@ -446,7 +469,7 @@ def test_a_late_decision_on_a_fenced_node_leaves_the_requests_of_its_next_incarn
     world.run()
     world.borrow(world.borrower, owner)
     world.hold("workers", world.d)
-    world.drain(world.c)
+    world.drain_after_probe(world.c)
     world.run(until=lambda: world.d.owners.phase_of(owner.worker_id) is STARTING)
     assert world.d.logic.undecided
     world.held.remove(("gcs", world.d.node_id))
@@ -513,7 +536,7 @@ def test_a_roll_call_finds_a_borrower_whose_host_has_died_before_announcing_it(w
     world.borrow(borrower, world.owner)
     world.borrow(world.borrower, borrower)
     world.hold("link", world.b, world.c)
-    world.drain(world.b)
+    world.drain_after_probe(world.b)
     world.run()
     world.crash(world.owner)
     world.run()
