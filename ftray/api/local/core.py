@@ -121,6 +121,10 @@ class LocalCore(Core):
             return {"node": {"labels": node.labels}, "leases": [row]}
         if what == q.GetMemory.what:
             return {"objects": [], "processes": []}  # there is no object store
+        if what == q.GetStartTimes.what:
+            return {}  # no process has been started
+        if what == q.GetProcessUsage.what:
+            return {"processes": [], "total": 0, "functions": {}, "tasks": {}}
         if what == q.GetPeers.what:
             return {"node_id": self.runtime.node_id.hex()}
         if what == q.GetTimeline.what:

@@ -16,6 +16,7 @@ import trio
 
 import ftray
 from ftray import exceptions
+from ftray.util import state
 
 SESSION = {"local_mode": True, "num_cpus": 4, "namespace": "team", "runtime_env": {"env_vars": {"OF_JOB": "1"}}}
 pytestmark = pytest.mark.usefixtures("session")
@@ -151,6 +152,16 @@ class Counter:
 
     def crash(self) -> None:
         sys.exit(3)
+
+
+@pytest.mark.parametrize("detail", [False, True])
+def test_the_state_api_lists_the_node_and_its_actors(detail: bool) -> None:
+    counter = Counter.options(name="listed").remote()
+    (node,) = state.list_nodes(detail=detail)
+    (actor,) = state.list_actors(filters=[("name", "=", "listed"), ("state", "=", "ALIVE")], detail=detail)
+    assert actor.node_id == node.node_id == ftray.get_runtime_context().get_node_id()
+    ftray.kill(counter)
+    assert state.get_actor(actor.actor_id).state == "DEAD"
 
 
 def test_actors_have_state_names_and_ends() -> None:
