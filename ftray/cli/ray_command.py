@@ -52,7 +52,7 @@ IGNORED = {
     "no-redirect-output": "`ftray logs` shows the node's output",
     "include-log-monitor": "a driver chooses with log_to_driver",
     "tracing-startup-hook": "use ray.timeline()",
-    "ray-debugger-external": "`ftray debug` works from any machine",
+    "ray-debugger-external": "run `ftray debug` on the machine of the breakpoint",
     "proxy-server-url": "the dashboard serves its own requests",
 }
 """Options of `start` -> advice."""

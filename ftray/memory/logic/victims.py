@@ -8,7 +8,7 @@ Rules:
   the larger one. A small one beside a far larger one has not caused the shortage, and is spared.
 - Next is an idle worker with much memory that owns objects that others hold.
 - Only if nothing is retriable, the newest of the rest. A process that owns objects that others hold counts as not
-  retriable, since those objects cannot be recovered. Drivers and the node itself are never chosen.
+  retriable, since its crash can fail some of them. Drivers and the node itself are never chosen.
 - One at a time: the next is chosen after the last has exited, since only then is its memory freed.
 
 Rejected: the largest process first (it has often worked longest, and a small leak elsewhere would keep killing it).
