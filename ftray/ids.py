@@ -39,6 +39,11 @@ HEAD_RESOURCE = "node:__internal_head__"
 BUNDLE = "bundle"
 BUNDLE_PLACES = 1000.0
 
+INDEX0 = bytes(4)
+"""Follows a task's id in the id of its first return."""
+HANDLE_INDEX = 0xFFFF_FFFD
+COMPLETION_INDEX = 0xFFFF_FFFE
+"""Return indexes that a stream reserves. `put` uses the next one, and items count from 0."""
 PUT_INDEX = b"\xff\xff\xff\xff"
 """The index part of an object made by `put`: no task has that many returns."""
 

@@ -44,8 +44,9 @@ from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTy
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
-from ftray.ids import GROUP_ID_BYTES
+from ftray.ids import GROUP_ID_BYTES, INDEX0
 from ftray.ownership.objects import FAILED, PENDING
+from ftray.serialization.codec import NONE_PICKLED
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import Where
@@ -53,8 +54,6 @@ from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.outbox import ActorOptions
-from ftray.worker.submission.actor_creation import NONE_PICKLED
-from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import F

@@ -19,13 +19,12 @@ from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
 from ftray.exceptions import UsageValueError
-from ftray.ids import ActorID, return_ids, task_id_of
+from ftray.ids import INDEX0, ActorID, return_ids, task_id_of
 from ftray.tasks.actor_calls import REFUSING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, get_core, process
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.runtime.context import current_task
-from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import References, Several

@@ -9,17 +9,19 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from ftray import system
-from ftray.ids import return_id
+from ftray.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id
 from ftray.wire.messages import DYNAMIC
 from ftray.worker.core import Core
+from ftray.worker.objects.dynamic_results import DynamicObjectRefGenerator as DynamicObjectRefGenerator
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.runtime.coroutines import waker
 from ftray.worker.runtime.waiting import Waiter, wait_lock
-from ftray.worker.submission.streams import COMPLETION_INDEX, HANDLE_INDEX, StreamRecord
-from ftray.worker.submission.streams import DynamicObjectRefGenerator as DynamicObjectRefGenerator
+
+if TYPE_CHECKING:
+    from ftray.worker.submission.streams import StreamRecord
 
 log = logging.getLogger("ftray.worker")
 

@@ -24,7 +24,7 @@ from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
 from ftray.exceptions import UsageTypeError, also
-from ftray.ids import GROUP_ID_BYTES, return_ids
+from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions
@@ -32,7 +32,6 @@ from ftray.worker.core import Core, core_or_none, process
 from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
-from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass

@@ -36,7 +36,7 @@ from ftray.checkpoints.store import CheckpointStore
 from ftray.checkpoints.stubs import LOADER_NAME
 from ftray.checkpoints.tally import NO_KEY, NOT_STORED, REUSED, profile_key
 from ftray.checkpoints.verdicts import Verdicts
-from ftray.ids import return_ids
+from ftray.ids import INDEX0, return_ids
 from ftray.ownership.objects import INLINE, PENDING
 from ftray.tasks.held_results import Holds
 from ftray.tasks.records import TaskRecord
@@ -46,7 +46,7 @@ from ftray.wire.messages import TaskReturns
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 from ftray.worker.submission.task_manager import TaskManager
-from ftray.worker.submission.task_submitter import INDEX0, TaskSubmitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 UNVERIFIED = (
     "some checkpoints are from an earlier release of ftray, and cannot be verified: they are used if their functions "

@@ -61,6 +61,7 @@ from ftray.wire.user_signals import raised_by_handler
 
 POP = b"0"
 """The pickle opcode that discards the top of the stack."""
+NONE_PICKLED = b"\x80\x05N."
 PACKED = 0x01
 PLAIN = 0x80
 CACHED_AT = 1
@@ -298,7 +299,7 @@ def _serialize_plain(value: Any, may_hold_arrays: bool = False) -> Serialized:
     if _numpy_trailer and _NUMPY_BYTES_MIN <= len(inband) < LARGE_BYTES:  # A large pickle is not worth copying.
         if buffers or inband.find(b"numpy", 0, _NUMPY_SCAN_BYTES) > 0:
             inband += _numpy_trailer
-    return _with_buffers(inband, buffers, ())
+    return _with_buffers(inband, buffers, ()) if buffers else Serialized(inband, (), (), len(inband))
 
 
 def _serialize_array(value: Any) -> Serialized:
@@ -340,7 +341,7 @@ def serialize(value: Any, what: str = "value") -> Serialized:
     """
     kind = type(value)
     try:
-        if kind in _SCALARS:
+        if kind in _SCALARS or (kind is bytes and len(value) < LARGE_BYTES):
             inband = dumps(value, PROTOCOL)
             return Serialized(inband, (), (), len(inband))
         if kind in _BYTES_LIKE and len(value) >= LARGE_BYTES:

@@ -21,7 +21,7 @@ PICKLED_AS = {
     "ftray.serialization.polars_frames": "ftray.serialization.polars_frames",
     "ftray.worker.rpc.function_table": "ftray.worker.exports",
     "ftray.worker.objects.refs": "ftray.worker.refs",
-    "ftray.worker.submission.streams": "ftray.worker.streams",
+    "ftray.worker.objects.dynamic_results": "ftray.worker.streams",
     "ftray.worker.execution.gpus": "ftray.worker.gpus",
     "ftray.checkpoints.api.functions": "ftray.api.checkpointing",
     "ftray.checkpoints.api.evidence": "ftray.api.checkpoint_evidence",

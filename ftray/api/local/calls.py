@@ -23,7 +23,7 @@ from ftray.api.local.core import LocalCore, Place, place
 from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
 from ftray.exceptions import ActorExit, FtrayError, UsageValueError
-from ftray.ids import return_id
+from ftray.ids import HANDLE_INDEX, return_id
 from ftray.ownership.objects import PENDING
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
@@ -31,7 +31,6 @@ from ftray.tasks.records import TaskRecord
 from ftray.tasks.retries import next_delay_s
 from ftray.worker.execution.generators import iterate, only_value
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
-from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 Deps = Sequence[tuple[Any, bytes]]

@@ -14,7 +14,7 @@ from ftray.client.program.objects import check_size
 from ftray.client.program.runtime import ClientRuntime
 from ftray.client.transport import messages as m
 from ftray.gcs.state.commands import RegisterActor
-from ftray.ids import return_id, return_ids
+from ftray.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id, return_ids
 from ftray.tasks.actor_calls import DEAD, ActorCalls
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import FunctionInfo, TaskRecord
@@ -25,7 +25,6 @@ from ftray.worker.rpc.function_table import Export, FunctionTable
 from ftray.worker.submission.actor_creation import ActorCreator, Deps
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.cancellation import TaskCanceller, forced_call_error
-from ftray.worker.submission.streams import COMPLETION_INDEX, HANDLE_INDEX
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 

@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 from ftray import system
 from ftray.client.proxy.results import Results
 from ftray.client.transport import messages as m
-from ftray.ids import return_id, return_ids
+from ftray.ids import HANDLE_INDEX, return_id, return_ids
 from ftray.tasks.actor_calls import ActorCalls
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import DYNAMIC
 from ftray.worker.core import Core
-from ftray.worker.submission.streams import HANDLE_INDEX
 
 
 class _Code(NamedTuple):

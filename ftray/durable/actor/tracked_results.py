@@ -17,14 +17,13 @@ from typing import Any, Final
 from msgspec import Struct
 
 from ftray.durable.log.outgoing_calls import CALL_BYTES
-from ftray.ids import return_ids, task_id_of
+from ftray.ids import INDEX0, return_ids, task_id_of
 from ftray.ownership.objects import FAILED, INLINE, location_of
 from ftray.ownership.references import Entry
+from ftray.serialization.codec import NONE_PICKLED
 from ftray.tasks.records import TaskRecord
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.streams import NONE_PICKLED
-from ftray.worker.submission.task_manager import INDEX0
 
 READ_BYTES_MAX = 16 << 20
 """The limit on the results that are held, and on those that are recorded, only because a method may have read them."""

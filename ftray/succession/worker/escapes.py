@@ -25,7 +25,7 @@ from math import inf
 from typing import Any
 
 from ftray import system
-from ftray.ids import PUT_INDEX, RETURN_INDEX, TASK_ID_BYTES
+from ftray.ids import INDEX0, PUT_INDEX, TASK_ID_BYTES
 from ftray.lineage.comparison import Digests
 from ftray.lineage.effects import TaskResubmitter
 from ftray.lineage.reconstruction import Reconstruction
@@ -47,7 +47,6 @@ from ftray.worker.submission.actor_submitter import ActorSubmitter
 
 log = logging.getLogger("ftray.worker")
 
-INDEX0 = RETURN_INDEX[0]
 RECORD_BYTES_MAX = 256 << 20
 """While a process's records exceed this, further objects share its fate."""
 CLOSED_CHECK_S = 0.5

@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from ftray.ids import INDEX0
 from ftray.util.multiprocessing.scheduler import Batch
 from ftray.wire.progress_queries import PoolTurn, Turn
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.submission.task_submitter import INDEX0
 
 
 @dataclass(slots=True)

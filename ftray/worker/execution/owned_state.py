@@ -23,6 +23,7 @@ import gc
 from collections.abc import Callable, Sized
 
 from ftray import system
+from ftray.ids import INDEX0
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import ExitWorker, TasksReturned, WorkerOwnerOnly, WorkerOwnsState
 from ftray.wire.reactor import Link
@@ -33,7 +34,6 @@ from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter
-from ftray.worker.submission.actor_creation import INDEX0
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_submitter import TaskSubmitter
 

@@ -36,7 +36,8 @@ BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
 _NUMBERS = frozenset((type(None), bool, int, float))
-"""The types whose packed form is their pickle. Bypassing `serialize` saves three calls for each result."""
+_STRINGS = frozenset((str, bytes))
+"""A small value of these types is packed as its pickle. Bypassing `serialize` saves three calls for each result."""
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:
@@ -111,7 +112,11 @@ class ResultWriter:
             return
         if state.last_task:
             state.retire(MAX_CALLS)
-        elif count == 1 and type(result) in _NUMBERS and len(data := dumps(result, PROTOCOL)) <= SMALL_BYTES:
+        elif (
+            count == 1
+            and (type(result) in _NUMBERS or (type(result) in _STRINGS and len(result) < SMALL_BYTES))
+            and len(data := dumps(result, PROTOCOL)) <= SMALL_BYTES
+        ):
             work_us = int((system.perf_counter() - started) * 1e6)
             self._replies.send(link, message, TaskDone(message.task_id, work_us), data, held)
             return

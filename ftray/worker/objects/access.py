@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from pickle import loads
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ftray import system
 from ftray.backoff import Backoff
@@ -26,8 +26,6 @@ from ftray.exceptions import (
     TaskError,
 )
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES, return_id, short_object
-from ftray.lineage.reconstruction import Reconstruction
-from ftray.lineage.uses import Uses
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
@@ -59,6 +57,10 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
+
+if TYPE_CHECKING:
+    from ftray.lineage.reconstruction import Reconstruction
+    from ftray.lineage.uses import Uses
 
 log = logging.getLogger("ftray.worker")
 

@@ -16,16 +16,19 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ftray.exceptions import CopiesUnavailableError
 from ftray.ids import LaterValues, object_id_of
-from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import Location
 from ftray.tasks.held_results import Holds
 from ftray.wire.store_messages import CopiesKept, CountNodes, KeepCopies, ObjectsMoved
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
+
+if TYPE_CHECKING:
+    from ftray.lineage.reconstruction import Reconstruction
 
 log = logging.getLogger("ftray.worker")
 

@@ -21,9 +21,10 @@ from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableErr
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorOutOfScope, KillActor, KvDelete, RegisterActor
 from ftray.gcs.state.namespaces import HANDLES, SOLE_PARENTS
 from ftray.gcs.state.tables import Code
-from ftray.ids import RETURN_INDEX, TASK_ID_BYTES
+from ftray.ids import INDEX0, TASK_ID_BYTES
 from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
+from ftray.serialization.codec import NONE_PICKLED
 from ftray.serialization.errors import load_task_error
 from ftray.tasks.actor_calls import DEAD, ActorCalls
 from ftray.tasks.unread_errors import Failure
@@ -34,9 +35,7 @@ from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_errors import death_error
-from ftray.worker.submission.streams import NONE_PICKLED as NONE_PICKLED
 
-INDEX0 = RETURN_INDEX[0]
 ADOPTED = (NONE_PICKLED + b"fostered", NONE_PICKLED + b"fostered, detached")
 """The values of adopted actors' handle objects, by which a successor recognises them. Both load as None."""
 

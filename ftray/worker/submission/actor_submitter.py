@@ -20,7 +20,7 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailab
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
-from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_ids
+from ftray.ids import INDEX0, TASK_ID_BYTES, return_ids
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.tasks.actor_calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
@@ -68,7 +68,6 @@ from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
 
-INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""

@@ -14,19 +14,18 @@ lock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
-from ftray.ids import TASK_ID_BYTES, return_id
+from ftray.ids import COMPLETION_INDEX, HANDLE_INDEX, TASK_ID_BYTES, return_id
 from ftray.lineage.errors import difference_error, replay_error
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import Yielded
 from ftray.ownership.objects import FAILED, PENDING, Location, Resolution, resolution_of
 from ftray.ownership.references import Entry
-from ftray.serialization.codec import serialize
-from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.codec import NONE_PICKLED, serialize
 from ftray.tasks.delivered_items import DeliveredItems
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream
@@ -34,6 +33,7 @@ from ftray.wire import values as kinds
 from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
+from ftray.worker.objects.dynamic_results import DynamicObjectRefGenerator
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.callbacks import Callbacks
@@ -41,29 +41,8 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.recovery import Recovery
 
 W = TypeVar("W")
-HANDLE_INDEX = 0xFFFF_FFFD
-COMPLETION_INDEX = 0xFFFF_FFFE
-"""Reserved return indexes. `put` uses the next one, and items count from 0."""
-NONE_PICKLED = b"\x80\x05N."
 REPLACEABLE_MAX = 10_000
 """Until so many references were taken, each item keeps a digest of its own, and can be replaced while it is unseen."""
-
-
-@stable_name
-class DynamicObjectRefGenerator:
-    """The value of a task with `num_returns="dynamic"`: the references of its items, in order."""
-
-    def __init__(self, refs: Sequence[Any]) -> None:
-        self._refs = list(refs)
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._refs)
-
-    def __len__(self) -> int:
-        return len(self._refs)
-
-    def __repr__(self) -> str:
-        return f"<DynamicObjectRefGenerator of {len(self)} references>"
 
 
 class CompletionWaiters(list[Any]):

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
-from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_id, return_ids
+from ftray.ids import INDEX0, TASK_ID_BYTES, return_id, return_ids
 from ftray.lineage.comparison import Digests, digests_in
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import ALL_RETURNS, Yielded
@@ -41,7 +41,6 @@ from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 
-INDEX0 = RETURN_INDEX[0]
 AWAITS_NODE = "has returned other values than before, and waits for the unreachable node that has the first ones"
 
 RECORDED_DIGESTS_MAX = 1024

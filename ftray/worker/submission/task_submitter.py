@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ftray.ids import RETURN_INDEX, return_ids
+from ftray.ids import INDEX0, return_ids
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import location_of
 from ftray.ownership.references import Entry
@@ -48,7 +48,6 @@ from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.timeouts import TaskTimeouts
 
-INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
 
 
