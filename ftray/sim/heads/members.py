@@ -16,6 +16,7 @@ from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.state import GcsState
 from ftray.raylet.cluster.membership import Membership
 from ftray.sim.heads.process import Process, SimReactor
+from ftray.wire.head_messages import GcsLoads
 from ftray.wire.messages import Message, NodeFenced
 
 if TYPE_CHECKING:
@@ -83,6 +84,8 @@ class Member(Process):
         self._problems.append(f"{self.name}: it could not register: {reason}")
 
     def _on_message(self, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, GcsLoads):
+            return
         # The death of the previous incarnation may be committed after this one has connected.
         if self.registered or not isinstance(message, NodeFenced):
             self._problems.append(f"{self.name}: it received {message}")

@@ -13,6 +13,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import GroupState, Table
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
+from ftray.wire.head_messages import GcsLoads
 
 GROUP = b"g" * 16
 STRANGER = b"s" * 16
@@ -76,7 +77,7 @@ def test_a_restarted_head_resends_requests_and_learns_the_held_bundles(world: Wo
     client.send(BundlesHeld(((GROUP, 0), (STRANGER, 3))))
     world.settle()
     told = events.of("other")[1:]  # and is asked again, since it may have dropped what it was asked when it connected
-    assert told == [ReturnBundles(STRANGER, 3, "it is not wanted any more"), CommitBundles(GROUP, 0)]
+    assert told == [GcsLoads(None), ReturnBundles(STRANGER, 3, "it is not wanted any more"), CommitBundles(GROUP, 0)]
     client.send(BundlesHeld(()))  # it has lost the bundles that it reported, and admits that when asked
     world.settle()
     assert events.of("other")[-1] == CommitBundles(GROUP, 0)
