@@ -6,6 +6,8 @@
 Rules
 - Requests to owners go through their nodes, and may be delivered twice.
 - An object has moved once its owner knows the new location, so no search is needed afterwards.
+- An object waits until its owner's move is confirmed, since the owner may have to start again from its snapshot. But a
+  silent node can delay the confirmation beyond the deadline, so then it is enough that the successor serves.
 """
 
 from __future__ import annotations
@@ -68,9 +70,14 @@ class ObjectMigration:
         objects = {
             object_id: d.Primary(size, self._pulls.requesters_of(object_id))
             for object_id, size, owner in self._store.primaries()
-            if owner not in self._clients.by_id and not self._owners.is_pending(owner)  # its new node is unknown
+            if self._has_left(owner)
         }
         return here._replace(objects=objects)
+
+    def _has_left(self, owner: bytes) -> bool:
+        if self._owners.is_pending(owner):
+            return bool(self._peers.suspicion.suspects) and self._owners.serves_unconfirmed(owner)
+        return owner not in self._clients.by_id
 
     def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: DrainProgress) -> None:
         for effect in effects:

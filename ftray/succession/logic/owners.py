@@ -193,6 +193,11 @@ class Owners:
     def is_pending(self, worker_id: bytes) -> bool:
         return self.phase_of(worker_id) in PENDING
 
+    def serves_unconfirmed(self, worker_id: bytes) -> bool:
+        """Whether the requested successor has been announced by its host, which waits until all nodes know of it."""
+        owner = self.by_id.get(worker_id)
+        return owner is not None and owner.phase is DELEGATED and owner.node_id == owner.delegate
+
     def moves_of(self, worker_id: bytes) -> int:
         return owner.moves if (owner := self.by_id.get(worker_id)) is not None else 0
 

@@ -148,6 +148,22 @@ def test_an_owners_objects_survive_a_record_replica_that_is_about_to_be_declared
     assert ftray.get(ftray.remote(lambda refs: len(ftray.get(refs[0]))).remote([ref])) == 1_000
 
 
+@pytest.mark.parametrize("after_s", [0, 2])
+@simulated(nodes=1, stable=True, seeds=range(2))
+def test_a_drain_moves_an_owners_large_objects_although_the_node_of_their_copies_is_silent(cluster, after_s):
+    (stable,) = cluster.nodes
+    cluster.labels = {"ray.io/market-type": "spot"}
+    a = cluster.add_node(resources={"a": 9})
+    (ref,) = ftray.get(ftray.remote(**A)(lambda: [ftray.put(bytes(SIZE))]).remote())
+    assert primaries(stable) == 1
+    cluster.add_node()
+    isolation_of(cluster, stable).begin()
+    time.sleep(after_s)
+    cluster.stop_node(a)
+    cluster.kill_node(stable)
+    assert ftray.get(ref) == bytes(SIZE)
+
+
 @simulated(nodes=1, stable=True, seeds=range(3))
 def test_records_go_from_a_stable_node_that_is_cut_off_to_another_stable_one(cluster):
     (stable,) = cluster.nodes
