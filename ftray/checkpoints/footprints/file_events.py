@@ -94,7 +94,15 @@ def _authorize(action: int, name: str | None, *_: object) -> int:
         _hook(_ATTACHED, ())
     if action == sqlite_attachments.SQLITE_ATTACH:
         _hook(_ATTACHING, (name,))
+        if system.get_ident() in _attaching:
+            sqlite_attachments.after_statement(sys._getframe(1), _on_attached)
     return sqlite_attachments.SQLITE_OK
+
+
+def _on_attached() -> None:
+    if (handler := _handlers.get(_ATTACHED)) is not None:
+        with suppress(OSError):
+            handler(None)
 
 
 @cache

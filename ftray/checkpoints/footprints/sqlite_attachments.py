@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import update_wrapper
+from types import FrameType
 from typing import Any
 
 SQLITE_OK = 0
@@ -68,6 +69,20 @@ def wrap_connect(authorizer: Callable[..., int]) -> None:
         for name in ("sqlite3", "sqlite3.dbapi2", "_sqlite3"):
             if getattr(sys.modules.get(name), "connect", None) is original:
                 vars(sys.modules[name])["connect"] = wrapped
+
+
+def after_statement(caller: FrameType, then: Callable[[], None]) -> None:
+    """Calls back at this thread's first call or return after the statement that `caller` executes, unless a profiler
+    runs. `backup` and `blobopen` read without a further statement, and `close` would then remove the descriptor."""
+    position = caller.f_lasti
+
+    def on_event(frame: FrameType, event: str, argument: object) -> None:
+        if frame is caller or caller.f_lasti != position:
+            sys.setprofile(None)
+            then()
+
+    if sys.getprofile() is None:
+        sys.setprofile(on_event)
 
 
 def open_databases() -> OpenFiles:

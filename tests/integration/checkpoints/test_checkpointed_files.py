@@ -197,6 +197,13 @@ def test_an_attached_database_counts(project):
                     number = read(database)
                     database.execute("detach a")
             return number
+        def copied(name):
+            copy = connect(":memory:")
+            source = connect(":memory:")
+            source.execute("attach ? as a", [name])
+            source.backup(copy, name="a")
+            source.close()
+            return copy
         def write():
             with closing(attached("attach ? as a", ["output.db"])) as database:
                 database.executescript("create table if not exists a.t (n); insert into t values (1)")
@@ -211,6 +218,7 @@ def test_an_attached_database_counts(project):
         "bound": "once('attach ? as a', ['bound.db'])",
         "second": "in_turn('first.db', 'second.db')",
         "kept": "read(kept())",
+        "copied": "read(copied('copied.db'))",
     }
 
     def add_rows(*names):
@@ -221,7 +229,7 @@ def test_an_attached_database_counts(project):
     project.write({"job.py": job_of({**ways, "output": "write() or 2"}, top)})
     add_rows("first", "output", *ways)
     project.run()
-    for edited in (["literal", "second", "kept"], ["uri", "bound"]):
+    for edited in (["literal", "second", "kept"], ["uri", "bound", "copied"]):
         add_rows(*edited)
         run = project.run()
         assert run.ran == calls_of(edited), run.log
