@@ -45,6 +45,7 @@ from ftray.serialization.arrays import aligned
 from ftray.serialization.diagnostics import explain, text_of
 from ftray.serialization.package_versions import describe_differences, trailer_for, with_imports
 from ftray.serialization.pickler import (
+    States,
     ValuePickler,
     context,
     is_ndarray,
@@ -100,6 +101,8 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
     refs: Sequence[Any]
     size: int
     """Bytes when packed."""
+    states: States | None = None
+    """What a second pickle of the value needs, if `serialize` was asked for it."""
     is_cached: ClassVar[bool] = False
     """Whether readers keep the deserialised value."""
     has_code: ClassVar[bool] = False
@@ -320,21 +323,23 @@ def _serialize_array(value: Any) -> Serialized:
     return made
 
 
-def _serialize_general(value: Any) -> Serialized:
+def _serialize_general(value: Any, states: States | None = None) -> Serialized:
     buffers: list[PickleBuffer] = []
     file = BytesIO()
     refs: dict[Any, None] = {}
     outer, context.refs = context.refs, refs
     try:
         pickler = ValuePickler(file, buffers.append)
+        pickler.states = states
         pickler.dump(value)
     finally:
         context.refs = outer
     made = _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
-    return _SerializedWithCode(made.inband, made.buffers, made.refs, made.size) if pickler.has_code else made
+    made.states = states
+    return _SerializedWithCode(made.inband, made.buffers, made.refs, made.size, states) if pickler.has_code else made
 
 
-def serialize(value: Any, what: str = "value") -> Serialized:
+def serialize(value: Any, what: str = "value", may_be_compared: bool = False) -> Serialized:
     """Pickles a value. `what` names it in errors ("return value", "actor state").
 
     Raises SerializationError, with the path to the part that can't be pickled.
@@ -353,7 +358,7 @@ def serialize(value: Any, what: str = "value") -> Serialized:
                 return _serialize_plain(value)
             items = value.values() if kind is dict else value
             return _serialize_plain(value, may_hold_arrays=not _PLAIN.issuperset(map(type, items)))
-        return _serialize_general(value)
+        return _serialize_general(value, {} if may_be_compared else None)
     except (FtrayError, MemoryError):
         raise
     except Exception as error:

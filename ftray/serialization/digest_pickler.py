@@ -19,7 +19,7 @@ from typing import Any
 
 from xxhash import xxh3_128
 
-from ftray.serialization.pickler import ValuePickler, context
+from ftray.serialization.pickler import States, ValuePickler, context
 from ftray.wire.user_signals import raised_by_handler
 
 GROWTH_MAX = 32
@@ -33,22 +33,26 @@ _INCIDENTAL_IN_SKLEARN = frozenset(
 )
 
 
-def pickle_for_digest(value: Any, pickled_bytes: int) -> tuple[bytes, list[PickleBuffer]] | None:
+def pickle_for_digest(value: Any, pickled_bytes: int, states: States) -> tuple[bytes, list[PickleBuffer]] | None:
     """Returns the hash of the pickle and its buffers, or None if the value cannot be pickled a second time.
-    `pickled_bytes` is the size of the ordinary pickle."""
+    `pickled_bytes` and `states` come from the ordinary pickle."""
     context.is_for_digest = True
     try:
-        expanded = _hashed(value, _ExpandingPickler, GROWTH_MAX * pickled_bytes + SPARE_BYTES)
-        return expanded or _hashed(value, ValuePickler, inf)
+        expanded = _hashed(value, states, _ExpandingPickler, GROWTH_MAX * pickled_bytes + SPARE_BYTES)
+        return expanded or _hashed(value, states, ValuePickler, inf)
     finally:
         context.is_for_digest = False
 
 
-def _hashed(value: Any, kind: type[ValuePickler], bytes_max: float) -> tuple[bytes, list[PickleBuffer]] | None:
+def _hashed(
+    value: Any, states: States, kind: type[ValuePickler], bytes_max: float
+) -> tuple[bytes, list[PickleBuffer]] | None:
     sink = _HashingSink(bytes_max)
     buffers: list[PickleBuffer] = []
+    pickler = kind(sink, buffers.append)
+    pickler.states = states
     try:
-        kind(sink, buffers.append).dump(value)
+        pickler.dump(value)
     except Exception as error:
         if raised_by_handler(error):
             raise

@@ -44,13 +44,13 @@ _MARSHAL_WITHOUT_MEMO = 2
 def comparable_form(value: Any, packed: Serialized, is_part: bool = False) -> Serialized:
     """The form of a value to give to `digest_of` and `sample_of`. `packed` is the result of `serialize`.
 
-    Write `packed` first: a `__getstate__` that runs again may change its buffers."""
+    Write `packed` first: a `__reduce__` that runs again may change its buffers."""
     if not (packed.refs or packed.has_code or (is_part and _may_share(value))):
         return packed
     if not packed.buffers and is_plain(value, type(value)):
         inband = marshal.dumps(value, _MARSHAL_WITHOUT_MEMO)
         return Serialized(inband, (), (), len(inband))
-    if (pickled := pickle_for_digest(value, len(packed.inband))) is None:
+    if (pickled := pickle_for_digest(value, len(packed.inband), packed.states or {})) is None:
         return packed
     inband, pickle_buffers = pickled
     buffers = [buffer.raw() for buffer in pickle_buffers]

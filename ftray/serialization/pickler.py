@@ -122,6 +122,10 @@ def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
 # --- the pickler ----------------------------------------------------------------------------------------------------
 
 
+States = dict[int, tuple[Any, Any]]
+"""By `id`: an object whose class defines `__getstate__`, and its reduction."""
+
+
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """cloudpickle's pickler at protocol 5, with exceptions and memoryviews that round-trip."""
 
@@ -129,6 +133,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     _out_of_band = False
     has_code = False
     """Whether a function or class has been pickled by value."""
+    states: States | None = None
+    """If set, each `__getstate__` runs only if its result is not in here, and the result is added."""
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
@@ -160,6 +166,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.modules[module_name_of(obj)] = None
             if kind is BuiltinFunctionType or kind is MethodType:
                 return by_value.reduce_random_function(obj)
+        if self.states is not None and type(kind.__getstate__) is FunctionType and self._uses_getstate(kind):
+            return _reduce_once(obj, self.states)
         if by_value.lacking_slots and id(kind) in by_value.lacking_slots and kind not in self.dispatch_table:
             return by_value.reduce_with_slots(obj)
         if kind is memoryview:
@@ -173,6 +181,21 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind.__name__ in _PANDAS_TYPES and self._out_of_band and kind.__module__.partition(".")[0] == "pandas":
             return (kind, ()) if kind.__name__ in _NULLABLE_DTYPES else reduce_array(obj)
         return NotImplemented
+
+    def _uses_getstate(self, kind: Any) -> bool:
+        has_default = kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
+        return has_default and kind not in self.dispatch_table and kind.__name__ not in _PANDAS_TYPES
+
+
+def _reduce_once(obj: Any, states: States) -> Any:
+    """A `__getstate__` may change its object, so a second pickle of a value must not call it again."""
+    if id(obj) not in states:
+        lacks_slots = id(type(obj)) in by_value.lacking_slots
+        parts = by_value.reduce_with_slots(obj) if lacks_slots else obj.__reduce_ex__(PROTOCOL)
+        if parts[3:] != (None, None):  # A subclass of list or dict has iterators, which cannot be used twice.
+            return parts
+        states[id(obj)] = obj, parts
+    return states[id(obj)][1]
 
 
 class ValuePickler(Pickler):

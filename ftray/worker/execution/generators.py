@@ -307,7 +307,7 @@ class GeneratorRunner:
             raise ValueError(f"num_returns is {index}, but the task yielded more values")
         if runtime.observer is not None:
             runtime.observer.on_value_returned(message, index, item)
-        serialized = serialize(item, f"return value {index}" if fixed else f"item {index}")
+        serialized = serialize(item, f"return value {index}" if fixed else f"item {index}", run.is_compared)
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)
         if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):

@@ -40,10 +40,10 @@ _STRINGS = frozenset((str, bytes))
 """A small value of these types is packed as its pickle. Bypassing `serialize` saves three calls for each result."""
 
 
-def _serialize_all(results: list[Any]) -> list[Serialized]:
+def _serialize_all(results: list[Any], may_be_compared: bool) -> list[Serialized]:
     """Raises SerializationError, which names the return value if there are several."""
     try:
-        return [serialize(item, "return value") for item in results]
+        return [serialize(item, "return value", may_be_compared) for item in results]
     except SerializationError:
         if len(results) == 1:
             raise
@@ -123,7 +123,7 @@ class ResultWriter:
         if count == 1:
             if type(result) is GeneratorType:
                 result = only_value(result)
-            serialized = serialize(result, "return value")
+            serialized = serialize(result, "return value", may_be_compared=True)
             size = serialized.size
             small = size <= SMALL_BYTES or (
                 size <= runtime.config.inline_bytes_max and len(link.out) < BACKLOG_BYTES_MAX
@@ -146,9 +146,10 @@ class ResultWriter:
         kept: dict[int, tuple[Ref, ...]] = {}
         limit = runtime.config.inline_bytes_max if len(link.out) < BACKLOG_BYTES_MAX else SMALL_BYTES
         frame_bytes = runtime.config.frame_bytes_max
+        needs_digests = self._objects.needs_digests(message, link.peer)
         # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
         # while the store frees space, would leak the holds of the others.
-        packed = [serialized] if count == 1 else _serialize_all(results)
+        packed = [serialized] if count == 1 else _serialize_all(results, needs_digests)
         sliced: Collection[int] = ()
         if type(message) is PushTask and message.slices in (MAY_SLICE, SLICED):
             from ftray.worker.execution.slicing import slice_returns  # few workers need it
@@ -168,7 +169,7 @@ class ResultWriter:
             self._replies.send(link, message, reply, b"".join(parts), held)
             return
         may_be_compared = count > 1 or packed[0].size > limit or message.attempt
-        is_compared = may_be_compared and self._objects.needs_digests(message, link.peer)
+        is_compared = may_be_compared and needs_digests
         values: list[Value] = []
         for index, serialized in enumerate(packed):
             refs: tuple[Ref, ...] = ()

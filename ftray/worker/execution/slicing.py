@@ -62,4 +62,4 @@ def slice_returns(returns: list[Serialized], mode: int, inline_bytes_max: int) -
         return set(), None
     contents = [each if index in stored else None for index, each in enumerate(returns)]
     size = container_bytes([0 if each is None else each.size for each in contents])
-    return sliced, Container(b"", (), (), size, contents)
+    return sliced, Container(b"", (), (), size, returns=contents)

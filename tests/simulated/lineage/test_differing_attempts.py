@@ -482,6 +482,31 @@ def test_a_value_that_pickling_changes_arrives_as_it_was_pickled_first(cluster, 
     assert [get(ref).data[0] for ref in refs] == [1, 1]
 
 
+@pytest.mark.parametrize("returns", [1, 3, "streaming"])
+@simulated(nodes=0)
+def test_a_digest_does_not_call_getstate_again(cluster, returns):
+    class Versioned:
+        version = 0
+
+        def __getstate__(self):
+            self.version += 1
+            return {"version": self.version, "data": bytes(LARGE)}
+
+    @ftray.remote(**SPOT, max_task_retries=1)
+    class Source:
+        def __init__(self):
+            self.value = Versioned()
+
+        def read(self):
+            return self.value if returns == 1 else [self.value] * 3
+
+    start(cluster)
+    source = Source.remote()
+    calls = [source.read.options(num_returns=returns).remote() for _ in range(2)]
+    refs = calls if returns == 1 else [ref for call in calls for ref in call]
+    assert [get(ref).version for ref in refs] == list(range(1, len(refs) + 1))
+
+
 def labelled(size):
     """An equal value in each attempt. Its labels are one object only in the first."""
     label = "label"
