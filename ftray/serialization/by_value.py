@@ -218,6 +218,8 @@ def set_class_state(made: type, state: Any) -> None:
     if arrivals is None:
         return
     attributes, slots = state
+    if isinstance(attributes.get("__slots__"), str):  # cloudpickle fails to send on such a copy, which has no slot.
+        attributes = {**attributes, "__slots__": (attributes["__slots__"],)}
     if arrivals and _state.modules is not None:
         there = vars(made)
         attributes = {
@@ -238,12 +240,19 @@ def set_class_state(made: type, state: Any) -> None:
 def reduce_with_slots(instance: Any) -> Any:
     """Reduces an instance of a class in `lacking_slots` as the original class would, which may have no `__dict__`."""
     parts = instance.__reduce_ex__(PROTOCOL)
-    has_own_format = hasattr(type(instance), "__setstate__") or len(parts) > 5
-    if type(parts) is not tuple or len(parts) < 3 or type(parts[2]) is not tuple or has_own_format:
+    if type(parts) is not tuple or not 3 <= len(parts) <= 5 or type(parts[2]) is not tuple:
+        return parts
+    if _has_own_state_format(type(instance)):
         return parts
     attributes, slots = parts[2]
     others = {name: value for name, value in (attributes or {}).items() if name not in slots}
     return *parts[:2], (others or None, slots), *parts[3:]
+
+
+def _has_own_state_format(kind: type) -> bool:
+    """False if Python either makes or restores the state, which is then a pair of attributes and slots."""
+    makers = "__getstate__", "__reduce__", "__reduce_ex__"
+    return hasattr(kind, "__setstate__") and any(getattr(kind, name) is not getattr(object, name) for name in makers)
 
 
 def arrivals_of(cls: type) -> int:

@@ -601,12 +601,34 @@ def test_another_process_can_return_instances_of_classes_with_slots() -> None:
 
         x = property(lambda self: self.__x)
 
+    class Single:
+        __slots__ = "x"
+
+        def __init__(self, x: float) -> None:
+            self.x = x
+
+    class Restored(Point):
+        __slots__ = ()
+
+        def __setstate__(self, state: tuple[None, dict[str, float]]) -> None:
+            assert state[0] is None
+            self.x = state[1]["x"]
+
+    class OwnPair(Point):
+        __slots__ = ()
+
+        def __getstate__(self) -> tuple[dict[str, float], dict[str, float]]:
+            return {"x": self.x}, {"x": self.x}
+
+        def __setstate__(self, state: tuple[dict[str, float], dict[str, float]]) -> None:
+            self.x = state[0]["x"]
+
     code = """
     import sys
     from ftray.serialization.codec import deserialize, serialize
     sys.stdout.buffer.write(serialize([kind(1.5) for kind in deserialize(sys.stdin.buffer.read())]).to_bytes())
     """
-    kinds = [Point, Frozen, Child, Private]
+    kinds = [Point, Frozen, Child, Private, Single, Restored, OwnPair]
     command = [sys.executable, "-c", textwrap.dedent(code)]
     returned = deserialize(subprocess.check_output(command, input=serialize(kinds).to_bytes(), cwd=ROOT, timeout=30))
     assert [(type(each), each.x) for each in returned] == [(kind, 1.5) for kind in kinds]
