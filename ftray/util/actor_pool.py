@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import operator
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic
@@ -27,6 +27,7 @@ from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
 from ftray.exceptions import ActorDiedError, GetTimeoutError
 from ftray.util.arrivals import Arrivals
+from ftray.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
@@ -136,6 +137,10 @@ class ActorPool(Generic[V]):
         except BaseException:
             self._idle.append(actor)
             raise
+        self._add_slot(actor, result, refs)
+
+    @uninterrupted
+    def _add_slot(self, actor: ActorHandle, result: Any, refs: Sequence[ObjectRef[Any]]) -> None:
         slot = _Slot(self._next_index, actor, result, None)
         self._next_index += 1
         self._slots[slot.index] = slot
@@ -224,6 +229,16 @@ class ActorPool(Generic[V]):
 
     def _take_arrived(self) -> None:
         """Processes completed calls."""
+        self._finish_arrived()
+        self._start_queued()
+        if self._queue and not self._idle and not self._slot_of and self._last_death is not None:
+            # The last actor is dead. Until `push` adds another, each submission fails with that error.
+            for _ in range(len(self._queue)):
+                self._queue.popleft()
+                self._not_started(ActorDiedError(f"no actor of the pool is left; the last error: {self._last_death}"))
+
+    @uninterrupted
+    def _finish_arrived(self) -> None:
         arrived = self._arrivals.arrived
         while arrived:
             object_id = arrived.popleft()
@@ -231,12 +246,6 @@ class ActorPool(Generic[V]):
             slot.left.discard(object_id)
             if not slot.left:
                 self._finished(slot)
-        self._start_queued()
-        if self._queue and not self._idle and not self._slot_of and self._last_death is not None:
-            # The last actor is dead. Until `push` adds another, each submission fails with that error.
-            for _ in range(len(self._queue)):
-                self._queue.popleft()
-                self._not_started(ActorDiedError(f"no actor of the pool is left; the last error: {self._last_death}"))
 
     def _finished(self, slot: _Slot) -> None:
         actor, slot.actor = slot.actor, None
@@ -250,17 +259,28 @@ class ActorPool(Generic[V]):
             self._done.append(slot)
 
     def _return(self, slot: _Slot) -> Any:
+        """Consumes a slot, unless a signal handler's exception interrupts the reading of its result."""
+        if slot.error is not None:
+            self._drop(slot)
+            raise slot.error
+        try:
+            result = get(slot.result)
+        except BaseException as error:
+            if not raised_by_handler(error):
+                self._drop(slot)
+            raise
+        self._drop(slot)
+        return result
+
+    @uninterrupted
+    def _drop(self, slot: _Slot) -> None:
         del self._slots[slot.index]
         self._next_return = max(self._next_return, slot.index + 1)
-        if slot.error is not None:
-            raise slot.error
-        return get(slot.result)
 
     def _timed_out(self, timeout: float | None, slot: _Slot | None, ignore: bool) -> Any:
         text = f"no result within {timeout:g} s"
         if ignore and slot is not None:
-            del self._slots[slot.index]
-            self._next_return = max(self._next_return, slot.index + 1)
+            self._drop(slot)
             text += f"; the call of {slot.result!r} was abandoned, and its actor stays busy until the call ends"
         elif ignore:
             self._queue.popleft()

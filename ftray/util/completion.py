@@ -2,7 +2,7 @@
 
 Role: shell on the public API. Both iterators continue after an error: a task's error is raised in place of its result,
 and the following `next()` returns the next result. Closing or dropping an iterator releases its references; the tasks
-run to completion.
+run to completion. A signal handler's exception takes the place of no result.
 
 Rejected: generators (one that raises is finished, so the first failure would hide all other results); yielding in
 batches of `chunk_size` (the first result would wait for others; here it only limits each read).
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ftray import system
@@ -21,7 +22,7 @@ from ftray.api.objects import check_refs, check_timeout
 from ftray.exceptions import GetTimeoutError
 from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
-from ftray.wire.user_signals import raised_by_handler
+from ftray.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 
@@ -172,6 +173,7 @@ class Completions(Iterator[R]):
         self._read: dict[bytes, Any] = {}
         self._arrivals = Arrivals(core, paces_producers=True)
 
+    @uninterrupted
     def add(self, refs: Sequence[ObjectRef[Any]]) -> None:
         """Adds references to wait for. Raises ValueError for a duplicate."""
         ids = [ref._id for ref in refs]
@@ -190,16 +192,27 @@ class Completions(Iterator[R]):
             if not self._held:
                 raise StopIteration
             self._next_batch()
-        object_id = batch.popleft()
-        ref = self._held.pop(object_id)
+        object_id = batch[0]
         result: Any
         if self._yield_obj_refs:
-            result = ref
+            result = self._held[object_id]
         elif object_id in self._read:
-            result = self._read.pop(object_id)
+            result = self._read[object_id]
         else:
-            result = self._core.objects.get((ref,), None, self._return_exceptions)[0]
+            try:
+                result = self._core.objects.get((self._held[object_id],), None, self._return_exceptions)[0]
+            except BaseException as error:
+                if not raised_by_handler(error):
+                    self._drop_first()
+                raise
+        self._drop_first()
         return result  # type: ignore[no-any-return]
+
+    @uninterrupted
+    def _drop_first(self) -> None:
+        object_id = self._batch.popleft()
+        del self._held[object_id]
+        self._read.pop(object_id, None)
 
     def _next_batch(self) -> None:
         arrivals = self._arrivals
@@ -208,10 +221,15 @@ class Completions(Iterator[R]):
             if not arrivals.wait(left, explains=True):
                 pending = self._core.objects.describe_pending(list(self._held), self._timeout_s)
                 raise GetTimeoutError(pending)
-        for _ in range(min(self._chunk_size, len(arrivals.arrived))):
-            self._batch.append(arrivals.arrived.popleft())
+        self._take_arrived()
         if not self._yield_obj_refs:
             self._read_stored()
+
+    @uninterrupted
+    def _take_arrived(self) -> None:
+        arrived = self._arrivals.arrived
+        for _ in range(min(self._chunk_size, len(arrived))):
+            self._batch.append(arrived.popleft())
 
     def _read_stored(self) -> None:
         """Maps several stored values with one request to the node."""
@@ -276,11 +294,17 @@ class _Mapped(Completions[Any]):
                 try:
                     item = next(items)
                 except BaseException as error:
-                    self._items = None
+                    if not raised_by_handler(error):
+                        self._items = None
                     if isinstance(error, StopIteration):
                         break
                     raise
-                ref = self._submit(item)
+                try:
+                    ref = self._submit(item)
+                except BaseException as error:
+                    if raised_by_handler(error):  # `remote` runs handlers only before it submits.
+                        self._items = chain([item], items)
+                    raise
                 if not isinstance(ref, ObjectRef):
                     raise TypeError(
                         f"map_unordered calls functions with one result; this call returned {type(ref).__name__}"

@@ -130,6 +130,11 @@ class Engine(CallEngine[Effect]):
             self.scheduler.submit(batches)
         self.dispatch()
 
+    def submit_job(self, job: AsyncResult, batches: list[Batch]) -> None:
+        """Adds a job with its batches. Handlers are deferred here, so no job stays without them and blocks `join`."""
+        self.add_job(job)
+        self.submit(batches)
+
     def submit_copy(self, batch: Batch) -> None:
         """Submits a batch with its items as they are now."""
         if not SCALARS.issuperset(map(type, batch.items)):
@@ -151,13 +156,13 @@ class Engine(CallEngine[Effect]):
             run = self.scheduler.take(batch)
         if run is None or (worker := self.workers.get(run.number)) is None:
             batch.job = result = job()
-            self.submit([batch])
+            self.submit_job(result, [batch])
             return result.outcome()
         try:
             reply = self._call(worker, "run", run, CALL, items)
         except BaseException as error:
             self._finish(run)
-            if isinstance(error, Exception):
+            if isinstance(error, Exception) and not raised_by_handler(error):
                 return False, _plain(error)
             raise
         try:
@@ -167,6 +172,7 @@ class Engine(CallEngine[Effect]):
             raise
         if not took_us and isinstance(value, UNFINISHED):
             batch.job = result = job()
+            self.add_job(result)
             if (broken := self.scheduler.broken) is not None:  # terminated before this job existed
                 result.abort(broken)
             else:

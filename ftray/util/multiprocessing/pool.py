@@ -15,7 +15,7 @@ import logging
 import os
 import threading
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ftray.api.cluster.capacity import reachable_cpus
@@ -32,6 +32,7 @@ from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUn
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import CALL, MAP, STAR
 from ftray.wire.threads import start_thread
+from ftray.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.worker.core import core_or_none
 
 log = logging.getLogger("ftray.util")
@@ -193,11 +194,15 @@ class Pool:
         try:
             function = engine.function(func)
         except Exception as error:  # a pickling error becomes the job's result
+            if raised_by_handler(error):
+                raise
             for index in range(len(batches)):
                 job.deliver(Batch(job, index, kind, Function(None, None), None), False, error)
             return
         sizes = [1 if kind == CALL else len(items) for items in batches]
-        engine.submit([Batch(job, index, kind, function, items, sizes[index]) for index, items in enumerate(batches)])
+        engine.submit_job(
+            job, [Batch(job, index, kind, function, items, sizes[index]) for index, items in enumerate(batches)]
+        )
 
     # --- iterators ---------------------------------------------------------------------------------------------------
 
@@ -221,7 +226,13 @@ class Pool:
         engine = self._check_running()
         _check_callable(func)
         _check_chunksize(chunksize)
-        items = iter(iterable)
+        return self._start_feed(engine, kind, func, iter(iterable), chunksize)
+
+    @uninterrupted
+    def _start_feed(
+        self, engine: Engine, kind: type[IMapIterator], func: Callable[[Any], Any], items: Iterator[Any], chunksize: int
+    ) -> IMapIterator:
+        """An iterator whose feed never starts would block `join`."""
         results = kind(self, engine)
         try:
             start_thread("ftray-pool-feed", results.feed, func, items, chunksize)

@@ -4,7 +4,7 @@ Role: shell between the engine, which delivers batch outcomes from any thread, a
 
 Rules: each batch delivers one outcome; outcomes after `abort` are ignored. Callbacks run in the pool's thread before
 the result counts as ready; their exceptions are only logged. As in the standard library, a job holds its pool until it
-is done, so a pool does not end while a result is pending.
+is done, so a pool does not end while a result is pending. A signal handler's exception consumes no result.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import MAP
+from ftray.wire.user_signals import uninterrupted
 from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
@@ -57,7 +58,6 @@ class AsyncResult:
         self._success = True
         self._value: Any = None
         self._done = False
-        engine.add_job(self)
         if not parts:
             self._complete()
 
@@ -180,18 +180,26 @@ class IMapIterator(Iterator[Any]):
         while not self._items:
             if self._taken not in self._outcomes and not self._engine.waiting.wait_until(self._has_next, timeout):
                 raise TimeoutError(f"no result within {timeout:g} s")
-            with self._engine.lock:
-                outcome = self._outcomes.pop(self._taken, None)
-                if outcome is None:
-                    raise StopIteration
-                self._taken += 1
-            ok, value = outcome
-            if not ok:
-                raise value
-            self._items.extend(value)
-        return self._items.popleft()
+            self._take_outcome()
+        return self._take_item()
 
     __next__ = next
+
+    @uninterrupted
+    def _take_outcome(self) -> None:
+        with self._engine.lock:
+            outcome = self._outcomes.pop(self._taken, None)
+            if outcome is None:
+                raise StopIteration
+            self._taken += 1
+        ok, value = outcome
+        if not ok:
+            raise value
+        self._items.extend(value)
+
+    @uninterrupted
+    def _take_item(self) -> Any:
+        return self._items.popleft()
 
     def _has_next(self) -> bool:
         return self._ended or self._taken in self._outcomes

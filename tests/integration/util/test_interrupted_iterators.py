@@ -1,0 +1,115 @@
+"""A signal handler's exception, wherever it is raised, costs a pool or an iterator no result."""
+
+from __future__ import annotations
+
+import textwrap
+
+import pytest
+from support.processes import run_driver
+
+PRELUDE = """
+import itertools
+from ftray.util import ActorPool, as_completed, map_unordered
+from ftray.util.multiprocessing import Pool
+
+class Interrupt(Exception):
+    pass
+
+def raise_interrupt(*_):
+    raise Interrupt
+
+MODULES = tuple(
+    f"ftray.{name}" for name in
+    ("util.multiprocessing.pool", "util.multiprocessing.results", "util.completion", "util.actor_pool", "api.objects")
+)
+
+def interrupt_at(point, action):
+    "Sends a signal at one of the points where Python runs handlers, and then repeats the action. False past the last."
+    points = itertools.count()
+    has_sent = False
+
+    def on_event(frame, event, _):
+        nonlocal has_sent
+        if event in ("call", "c_return") and frame.f_globals["__name__"] in MODULES and next(points) == point:
+            has_sent = True
+            signal.raise_signal(signal.SIGUSR1)
+
+    try:
+        sys.setprofile(on_event)
+        action()
+        sys.setprofile(None)
+        while has_sent:  # A deferred handler must still run.
+            time.sleep(0.001)
+    except Interrupt:
+        sys.setprofile(None)
+        action()
+    return has_sent
+
+ftray.init(num_cpus=1)
+signal.signal(signal.SIGUSR1, raise_interrupt)
+"""
+
+ITERATORS = {
+    "imap": ("pool = Pool(1)", "pool.imap(abs, range(3))"),
+    "imap_unordered": ("pool = Pool(1)", "pool.imap_unordered(abs, range(3), 2)"),
+    "as_completed": ("make = ftray.remote(lambda n: n)", "as_completed([make.remote(n) for n in range(3)])"),
+    "ActorPool": (
+        "Maker = ftray.remote(type('Maker', (), {'make': lambda self, n: n}))\n"
+        "actors = [Maker.options(num_cpus=0).remote() for _ in range(3)]",
+        "ActorPool(actors).map(lambda actor, n: actor.make.remote(n), range(3))",
+    ),
+}
+
+
+def run(*parts):
+    run_driver("\n".join([PRELUDE, *map(textwrap.dedent, parts), "ftray.shutdown()"])).close()
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+def test_an_interrupted_iterator_goes_on_with_all_its_results(name):
+    setup, iterator = ITERATORS[name]
+    run(
+        setup,
+        f"""
+        for point in itertools.count():
+            results, iterator = [], {iterator}
+            has_sent = interrupt_at(point, lambda: results.extend(iterator))
+            assert sorted(results) == [0, 1, 2], (point, results)
+            if not has_sent:
+                break
+        assert point > 5
+        """,
+    )
+
+
+def test_map_unordered_submits_an_item_again_whose_pickling_was_interrupted():
+    run("""
+    class Interrupting:
+        has_sent = False
+
+        def __reduce__(self):
+            if not self.has_sent:
+                self.has_sent = True
+                signal.raise_signal(signal.SIGUSR1)
+            return int, (1,)
+
+    iterator = map_unordered(ftray.remote(lambda n: n), [0, Interrupting(), 2])
+    try:
+        next(iterator)
+        sys.exit("not interrupted")
+    except Interrupt:
+        assert sorted(iterator) == [0, 1, 2]
+    """)
+
+
+def test_a_pool_ends_after_its_submissions_were_interrupted():
+    run("""
+    pool = Pool(1)
+    for submit in (lambda: pool.apply_async(abs, [1]), lambda: pool.map(abs, [1]), lambda: pool.imap(abs, [1])):
+        for point in itertools.count():
+            if not interrupt_at(point, submit):
+                break
+        assert point > 5
+    pool.close()
+    pool.join()
+    """)
