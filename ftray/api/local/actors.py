@@ -197,6 +197,7 @@ class LocalActors(ActorSubmitter):
                 return
             call = MethodCall(core, local_actor, task, payload)
             if local_actor.loop is None:
+                self._finish_generators(local_actor)
                 with local_actor.lock:
                     call.run()
             elif call.is_ready():
@@ -204,6 +205,13 @@ class LocalActors(ActorSubmitter):
                 cancel = local_actor.loop.begin(call.coroutine)
                 if task.task_id in self.running:
                     self.running[task.task_id] = task, cancel
+
+    def _finish_generators(self, local_actor: LocalActor) -> None:
+        """An actor with one thread begins a call only when the earlier ones have ended."""
+        if local_actor.creation.max_concurrency == 1 and not local_actor.creation.concurrency_groups:
+            for producer in list(self.core.streams.producers.values()):
+                if producer.call.here.local_actor is local_actor:
+                    self.core.streams.finish(producer.call.task)
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
         if no_restart and (local_actor := self.alive.get(actor_id)) is not None:

@@ -157,9 +157,17 @@ class LocalStreams(StreamManager):
 
     def begin(self, task: TaskRecord) -> None:
         """Runs a generator to its first item, or a "dynamic" one to its end. Call without the lock."""
+        self._run(task, to_end=task.num_returns == DYNAMIC)
+
+    def finish(self, task: TaskRecord) -> None:
+        """Runs a generator to its end, unless its reader has dropped it. Call without the lock."""
+        if (record := self.records.get(task.task_id)) is not None and not record.state.dropped:
+            self._run(task, to_end=True)
+
+    def _run(self, task: TaskRecord, to_end: bool) -> None:
         index = -1
         while (producer := self.producers.get(task.task_id)) is not None and producer.index > index:
-            index = producer.index if task.num_returns == DYNAMIC else producer.index + 1
+            index = producer.index if to_end else producer.index + 1
             producer.advance()
 
     def drive(self, object_ids: Iterable[bytes]) -> None:

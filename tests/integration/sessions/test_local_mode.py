@@ -130,6 +130,40 @@ def test_generators_run_as_far_as_they_are_read() -> None:
 
 
 @ftray.remote
+class Rows:
+    def __init__(self) -> None:
+        self.rows = [1, 2, 3]
+
+    def dump(self) -> Iterator[int]:
+        yield from self.rows
+
+    def repeat(self) -> Iterator[int]:
+        while True:
+            yield len(self.rows)
+
+    def clear(self) -> None:
+        self.rows.clear()
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_an_actors_generator_ends_before_its_next_call(durable: bool) -> None:
+    rows = Rows.options(durable=durable).remote()
+    refs = rows.dump.remote()
+    rows.clear.remote()
+    assert ftray.get(list(refs)) == [1, 2, 3]
+
+
+def test_an_endless_generator_that_is_dropped_or_has_its_own_thread_holds_up_no_call() -> None:
+    rows = Rows.remote()
+    assert ftray.get(next(rows.repeat.remote())) == 3
+    ftray.get(rows.clear.remote())
+    threaded = Rows.options(max_concurrency=2).remote()
+    refs = threaded.repeat.remote()
+    threaded.clear.remote()
+    assert ftray.get([next(refs), next(refs)]) == [3, 0]
+
+
+@ftray.remote
 class Counter:
     def __init__(self, start: int = 0) -> None:
         if start < 0:
