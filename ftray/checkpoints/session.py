@@ -41,6 +41,8 @@ class Checkpoints:
         self.requests = Requests(core.runtime, core.peers, core.objects, self._serve)
         self.spares = Spares(core.runtime, core.objects)
         self.large_values = LargeValues(core.runtime, self.requests, self.spares)
+        self.lost_outputs: set[bytes] = set()
+        """The names of the returned files that a check has found missing."""
         self.tracer = Tracer(core.runtime, core.objects, self.requests, partial(untimed, core))
         self.job: Job | None = None
         """None if this process only reads another job's results."""

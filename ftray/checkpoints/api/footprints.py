@@ -86,7 +86,8 @@ def checks_for(core: Core, make_remote: MakeRemote, site: bytes) -> FootprintChe
     if runtime.config.watch_checkpoint_files:
         roots = checkpoints.tracer.roots or Roots()
     is_uploaded = runtime.is_driver and has_uploads(runtime.environment)
-    return FootprintChecks(_Cluster(core, make_remote), checkpoints.handoff, site, roots, is_uploaded)
+    cluster = _Cluster(core, make_remote)
+    return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs)
 
 
 class _Cluster:

@@ -4,6 +4,7 @@ Role: shell, in the owner. If the owner sees the very files that were recorded, 
 each decides. Other footprints are checked in batches, by a thread that asks the GCS and the nodes.
 
 A verdict about a file is never kept, since a task of this job may write the file before the next call is looked up.
+Only a database whose content is not checked stays lost: the first rerun creates it without the other calls' rows.
 Whatever goes wrong with a check, the calls run.
 """
 
@@ -16,9 +17,9 @@ from typing import Protocol
 
 import msgspec
 
-from ftray.checkpoints.footprints.contents import is_untouched
+from ftray.checkpoints.footprints.contents import ANY_CONTENT, is_untouched
 from ftray.checkpoints.footprints.paths import Roots
-from ftray.checkpoints.footprints.records import Actor, File, Footprint, Status, why_stale
+from ftray.checkpoints.footprints.records import Actor, File, Footprint, Kind, Status, why_stale
 from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.ledger import Site
 from ftray.checkpoints.verdicts import not_checked
@@ -37,14 +38,23 @@ class Cluster(Protocol):
 
 class FootprintChecks:
     """The checks for one function, which has `site`. `roots` is None if files do not count. `is_uploaded`: the
-    function's workers have their own copy of the job's folders."""
+    function's workers have their own copy of the job's folders. All functions share `lost_outputs`."""
 
-    def __init__(self, cluster: Cluster, handoff: Handoff, site: bytes, roots: Roots | None, is_uploaded: bool) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        handoff: Handoff,
+        site: bytes,
+        roots: Roots | None,
+        is_uploaded: bool,
+        lost_outputs: set[bytes],
+    ) -> None:
         self._cluster = cluster
         self._handoff = handoff
         self.site = site
         self._roots = roots
         self._is_uploaded = is_uploaded
+        self._lost_outputs = lost_outputs
         self._of_actors: dict[Actor, str] = {}
         self._waiting: _Waiting = []
         self._is_checking = False
@@ -123,6 +133,11 @@ class FootprintChecks:
                 by_site[file.site or self.site].append(file)
         for site, unknown in by_site.items():
             statuses |= self._cluster.statuses(msgspec.msgpack.decode(site, type=Site), unknown)
+        for file, status in statuses.items():
+            if file.kind is Kind.OUTPUT and status is Status.MISSING:
+                self._lost_outputs.add(file.name)
+            elif file.digest == ANY_CONTENT and file.name in self._lost_outputs:
+                statuses[file] = Status.MISSING
         return statuses
 
 

@@ -36,6 +36,8 @@ SAMPLES = 16
 SAMPLE_BYTES = 4096
 SAMPLED = b"sampled:"
 """Starts a digest that does not cover the whole content."""
+ANY_CONTENT = b"any"
+"""The digest of a file that only has to exist."""
 TICK_NS = 20_000_000
 """The longest time for which a file system with fractions of seconds gives all changes the same time."""
 COARSE_TICK_NS = 2_000_000_000
@@ -251,7 +253,7 @@ def _status_at(file: File, path: bytes) -> Status:
     state = state_of(path, file.kind)
     if state is None:
         return Status.MISSING
-    if state.stamp == file.stamp:
+    if state.stamp == file.stamp or file.digest == ANY_CONTENT:
         return Status.SAME
     if not file.digest:
         return Status.CHANGED

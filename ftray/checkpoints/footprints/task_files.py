@@ -33,6 +33,7 @@ SMALL_DATABASE_BYTES = 16 << 20
 """A reader may rewrite a database from its log, and only the content tells that from a write."""
 RECHECKED_MAX = 64
 """The most named files that are checked for changes each time that a task saves its progress or yields."""
+SHARED_DATABASE = "written to an existing database and returned its path, and its content was not checked"
 T = TypeVar("T")
 
 
@@ -267,9 +268,17 @@ class TaskFiles:
             paths = list(contents.files_below(path))
         for each in paths:
             state = state_of(each)
-            if state is not None and not state.is_folder and self._is_output(each, state):
+            if state is not None and not state.is_folder and (digest := self._output_digest(each, state)) is not None:
                 name, root = self._roots.name_of(each, returned.was_relative)
-                yield File(Kind.OUTPUT, name, root, state.proof, self._digest(each, Kind.OUTPUT, state))
+                yield File(Kind.OUTPUT, name, root, state.proof, digest)
+
+    def _output_digest(self, path: bytes, state: State) -> bytes | None:
+        """None if the file is no output. A database that existed before may have other writers, and a rerun for each
+        of their changes would repeat the task's inserts."""
+        if self._written.get(path) is Use.APPEND and (path, Kind.DATABASE, ()) in self._seen:
+            self._caveats.append(SHARED_DATABASE)
+            return contents.ANY_CONTENT
+        return self._digest(path, Kind.OUTPUT, state) if self._is_output(path, state) else None
 
     def _is_output(self, path: bytes, state: State) -> bool:
         """A file to which the task has appended, such as a log, is expected to go on changing."""

@@ -343,6 +343,32 @@ def test_one_edited_shard_reruns_its_own_calls_and_those_after_them(project):
     assert "reused 4 of 10" in run.log
 
 
+def test_a_returned_database_that_existed_before_is_written_again_only_if_it_is_gone(project):
+    job = """
+        import contextlib, sqlite3
+        @ftray.remote(checkpoint=True)
+        def insert(number):
+            with contextlib.closing(sqlite3.connect("out.db")) as database:
+                database.executescript(f"create table if not exists t (n); insert into t values ({number})")
+            return "out.db"
+        start()
+        for number in (1, 2): ftray.get(insert.remote(number))
+        show()
+    """
+
+    def rows():
+        with closing(sqlite3.connect(project.folder / "out.db")) as database:
+            return sorted(number for (number,) in database.execute("select n from t"))
+
+    project.write({"job.py": job, "out.db": ""})
+    project.run()
+    assert "2 skipped tasks had written to an existing database" in project.run().log
+    assert rows() == [1, 2]
+    (project.folder / "out.db").unlink()
+    project.run()
+    assert rows() == [1, 2]
+
+
 def test_a_file_that_only_another_node_has_counts(project, cluster, tmp_path, monkeypatch):
     """A link into /proc gives the workers of one node a path that leads nowhere in all other processes."""
     job = """
