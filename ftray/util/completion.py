@@ -22,9 +22,10 @@ from ftray.api.objects import check_refs, check_timeout
 from ftray.exceptions import GetTimeoutError
 from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
-from ftray.wire.user_signals import raised_by_handler, uninterrupted
+from ftray.wire.user_signals import deferred, raised_by_handler, uninterrupted
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.interrupts import deliver_signals
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Calls, Exactly, Runs
@@ -205,6 +206,8 @@ class Completions(Iterator[R]):
                 if not raised_by_handler(error):
                     self._drop_first()
                 raise
+        if deferred:
+            deliver_signals()
         self._drop_first()
         return result  # type: ignore[no-any-return]
 

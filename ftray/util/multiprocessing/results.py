@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import MAP
-from ftray.wire.user_signals import uninterrupted
+from ftray.wire.user_signals import deferred, uninterrupted
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.interrupts import deliver_signals
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.engine import Engine
@@ -77,6 +78,8 @@ class AsyncResult:
         """Waits until the result is ready, at most `timeout` seconds."""
         if not self._done:
             self._engine.waiting.wait_until(self.ready, timeout)
+            if deferred:
+                deliver_signals()
 
     def get(self, timeout: float | None = None) -> Any:
         """Waits for the result and returns it. Raises the call's exception (for a map, that of the first failed batch),
@@ -180,6 +183,8 @@ class IMapIterator(Iterator[Any]):
         while not self._items:
             if self._taken not in self._outcomes and not self._engine.waiting.wait_until(self._has_next, timeout):
                 raise TimeoutError(f"no result within {timeout:g} s")
+            if deferred:
+                deliver_signals()
             self._take_outcome()
         return self._take_item()
 

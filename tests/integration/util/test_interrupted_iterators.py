@@ -102,6 +102,28 @@ def test_map_unordered_submits_an_item_again_whose_pickling_was_interrupted():
     """)
 
 
+@pytest.mark.parametrize("wait", ["pool.map(abs, [1])", "list(pool.imap(abs, [1]))"])
+def test_a_handler_that_is_deferred_while_a_reply_is_handled_runs_before_the_wait_returns(wait):
+    run(f"""
+    def signal_once(frame, event, _):
+        if event == "return" and frame.f_code.co_name == "wait_until":
+            signal.raise_signal(signal.SIGUSR1)
+            sent.append(True)
+            sys.setprofile(None)
+
+    ftray.worker.runtime.interrupts._RETRY_S = 60
+    pool = Pool(1)
+    sent = []
+    try:
+        sys.setprofile(signal_once)
+        while not sent:
+            {wait}
+        sys.exit("not interrupted")
+    except Interrupt:
+        pool.terminate()
+    """)
+
+
 def test_a_pool_ends_after_its_submissions_were_interrupted():
     run("""
     pool = Pool(1)
