@@ -133,14 +133,14 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     _out_of_band = False
     has_code = False
     """Whether a function or class has been pickled by value."""
-    states: States | None = None
-    """If set, each `__getstate__` runs only if its result is not in here, and the result is added."""
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
         self.dispatch_table = {**copyreg.dispatch_table, **_CLOUDPICKLE_TABLE, **registered}
         self.modules: dict[str, None] = {}
         """The modules that a reader has to import, in the order they were met."""
+        self.states: States | None = None
+        """If set, each `__getstate__` runs only if its result is not in here, and the result is added."""
         super().__init__(file, protocol=PROTOCOL, buffer_callback=buffer_callback)
 
     def reducer_override(self, obj: Any) -> Any:
