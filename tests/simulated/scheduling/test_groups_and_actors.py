@@ -284,7 +284,7 @@ def test_a_node_that_finds_the_new_leader_late_is_asked_again():
 
 
 PLANTED = [
-    (planted.half_done_work_forgotten, Driver.run_mixed, "actor "),
+    (planted.half_done_work_forgotten, Driver.run_mixed, r"actor \w+ stays PLACING"),
     (planted.actors_restarted_before_they_have_ended, Driver.run_mixed, "two incarnations at once"),
     (planted.bundles_committed_before_all_are_prepared, Driver.run_mixed, "committed before it is prepared"),
     (planted.bundles_placed_again_before_they_are_given_back, Driver.run_mixed, "a node holds|reserved twice"),
