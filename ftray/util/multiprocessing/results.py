@@ -180,30 +180,27 @@ class IMapIterator(Iterator[Any]):
     def next(self, timeout: float | None = None) -> Any:
         """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
         `multiprocessing.TimeoutError` after `timeout` seconds."""
-        while not self._items:
-            if self._taken not in self._outcomes and not self._engine.waiting.wait_until(self._has_next, timeout):
-                raise TimeoutError(f"no result within {timeout:g} s")
-            if deferred:
-                deliver_signals()
-            self._take_outcome()
-        return self._take_item()
+        is_ready = self._items or self._taken in self._outcomes
+        if not is_ready and not self._engine.waiting.wait_until(self._has_next, timeout):
+            raise TimeoutError(f"no result within {timeout:g} s")
+        if deferred:
+            deliver_signals()
+        return self._take_result()
 
     __next__ = next
 
     @uninterrupted
-    def _take_outcome(self) -> None:
-        with self._engine.lock:
-            outcome = self._outcomes.pop(self._taken, None)
-            if outcome is None:
-                raise StopIteration
-            self._taken += 1
-        ok, value = outcome
-        if not ok:
-            raise value
-        self._items.extend(value)
-
-    @uninterrupted
-    def _take_item(self) -> Any:
+    def _take_result(self) -> Any:
+        if not self._items:
+            with self._engine.lock:
+                outcome = self._outcomes.pop(self._taken, None)
+                if outcome is None:
+                    raise StopIteration
+                self._taken += 1
+            ok, value = outcome
+            if not ok:
+                raise value
+            self._items.extend(value)
         return self._items.popleft()
 
     def _has_next(self) -> bool:
