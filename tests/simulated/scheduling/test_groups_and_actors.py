@@ -188,12 +188,14 @@ class Driver:
         self._finish(lose_a_node=True)
 
     def run_late_node(self):
-        """A new leader places a bundle on a node that has not connected to it yet."""
+        """A new leader places a bundle and an actor on a node that has not connected to it yet."""
         self._checks.settle()
         self._world.inject(Fault("freeze_node", target=self._rng.randrange(SHAPE.nodes), duration_ms=900.0))
         self._world.inject(Fault("kill_head", duration_ms=2_000.0))
         time.sleep(self._rng.uniform(0.0, 0.1))
         self._groups = [("", placement_group([{"CPU": SHAPE.cpus}] * SHAPE.nodes))]
+        spread = self._named.options(scheduling_strategy="SPREAD")
+        self._actors = [spread.remote(f"actor {number}") for number in range(SHAPE.nodes)]
         self._finish(lose_a_node=False)
 
     def _finish(self, lose_a_node):
@@ -284,7 +286,7 @@ def test_a_node_that_finds_the_new_leader_late_is_asked_again():
 
 
 PLANTED = [
-    (planted.half_done_work_forgotten, Driver.run_mixed, r"actor \w+ stays PLACING"),
+    (planted.half_done_work_forgotten, Driver.run_late_node, r"actor \w+ stays PLACING"),
     (planted.actors_restarted_before_they_have_ended, Driver.run_mixed, "two incarnations at once"),
     (planted.bundles_committed_before_all_are_prepared, Driver.run_mixed, "committed before it is prepared"),
     (planted.bundles_placed_again_before_they_are_given_back, Driver.run_mixed, "a node holds|reserved twice"),
