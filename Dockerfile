@@ -7,7 +7,7 @@ WORKDIR /src
 ENV PIP_CONSTRAINT=.ci/lock/build.txt PIP_BUILD_CONSTRAINT=.ci/lock/build.txt
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 COPY .ci/lock/build.txt .ci/lock/kubernetes.txt .ci/lock/
-RUN python -m venv /opt/ftray && /opt/ftray/bin/pip install --use-pep517 --require-hashes -r .ci/lock/kubernetes.txt
+RUN python -m venv /opt/ftray && /opt/ftray/bin/pip install --use-pep517 --no-deps --require-hashes -r .ci/lock/kubernetes.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY chaos chaos
 COPY ftray ftray

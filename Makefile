@@ -203,11 +203,12 @@ TEST_ONLY_VENVS := $(CONDA_VENV) .venv-external
 
 # Installs what .ci/lock/$(1).txt lists, each file checked against its hash, and this tree. Some packages come as source, and
 # pip installs for a moment what builds them: these constraints hold for that too (newer versions of pip know the second name).
+# The lock lists all dependencies. Without --no-deps, an old pip would ignore the pin of one that is required with an extra.
 define install_locked
 	$(call make_venv,$(VENV),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(VENV): installing what .ci/lock/$(1).txt lists"
 	@export PIP_CONSTRAINT=.ci/lock/build.txt PIP_BUILD_CONSTRAINT=.ci/lock/build.txt; \
-	$(VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-compile --require-hashes -r .ci/lock/$(1).txt && \
+	$(VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-compile --no-deps --require-hashes -r .ci/lock/$(1).txt && \
 	$(VENV)/bin/python $(PIP_INSTALL) --no-deps -e .
 	@said=$$($(VENV)/bin/python -m pip --disable-pip-version-check check) || { echo "$$said" >&2; \
 	    echo ".ci/lock does not have what pyproject.toml asks for: run 'make lock LOCK_ARGS='" >&2; exit 1; }
@@ -235,13 +236,13 @@ $(KUBERNETES): pyproject.toml .ci/lock/kubernetes.txt .ci/lock/build.txt
 $(RAY)/.installed-ray: .ci/lock/ray.txt
 	$(call make_venv,$(RAY),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(RAY): installing what .ci/lock/ray.txt lists"
-	@$(RAY)/bin/python $(PIP_INSTALL) --no-compile --require-hashes -r .ci/lock/ray.txt
+	@$(RAY)/bin/python $(PIP_INSTALL) --no-compile --no-deps --require-hashes -r .ci/lock/ray.txt
 	@touch $@
 
 $(DOCS)/.installed-docs: .ci/lock/docs.txt
 	$(call make_venv,$(DOCS),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(DOCS): installing what .ci/lock/docs.txt lists"
-	@$(DOCS)/bin/python $(PIP_INSTALL) --no-compile --require-hashes -r .ci/lock/docs.txt
+	@$(DOCS)/bin/python $(PIP_INSTALL) --no-compile --no-deps --require-hashes -r .ci/lock/docs.txt
 	@touch $@
 
 # Without npm the site shows its diagrams as text.
