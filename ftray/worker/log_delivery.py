@@ -21,9 +21,14 @@ LOGGERS = ("ftray.worker", "ftray.wire", "ftray.gcs", "ftray.durable", "ftray.ch
 
 
 def install() -> None:
-    """Idempotent. Harmless without a session, so it is never undone."""
+    """Idempotent. Harmless without a session, so only the simulator undoes it."""
     for logger in map(logging.getLogger, LOGGERS):
         logger.handle = partial(_handle, logger)  # type: ignore[method-assign]
+
+
+def uninstall() -> None:
+    for logger in map(logging.getLogger, LOGGERS):
+        vars(logger).pop("handle", None)
 
 
 def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:

@@ -40,6 +40,7 @@ from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.kernel.threads import Flag
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
+from ftray.worker import log_delivery
 from ftray.worker.core import Core, get_core
 from ftray.worker.execution.printing import MARKER
 from ftray.worker.runtime.context import current_task
@@ -112,6 +113,7 @@ class World:
         logger.handlers.clear()
         logger.propagate = True
         logger.setLevel(log_level)
+        log_delivery.uninstall()  # After a real session in the parent, a seed would have another schedule.
         self.injector = Injector(cluster, faults)
         cluster.on_machine = self._watch
         for machine in cluster.machines:
