@@ -18,6 +18,7 @@ from functools import partial
 from types import AsyncGeneratorType
 from typing import Any
 
+from ftray.api.local.backlog import Backlog
 from ftray.api.local.calls import Call
 from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
@@ -50,7 +51,7 @@ Deps = tuple[tuple[int | str, bytes], ...]
 class LocalActor:
     """The state of a live actor."""
 
-    def __init__(self, creation: ActorCreation, deps: Deps, needs: dict[str, float]) -> None:
+    def __init__(self, core: LocalCore, creation: ActorCreation, deps: Deps, needs: dict[str, float]) -> None:
         self.creation = creation
         self.deps = deps
         self.needs = needs
@@ -60,6 +61,7 @@ class LocalActor:
         """The instance and its method lookup."""
         self.loop: Loop | None = None
         self.lock = threading.RLock()
+        self.backlog = Backlog(core, creation.task_id, self.lock)
         self.codec: StateCodec | None = None
         self.saved: tuple[bytes, list[Any]] | None = None
         """A durable actor's pickled state, and the references in it."""
@@ -108,6 +110,9 @@ class MethodCall(Call):
         )
         self.local_actor = local_actor
         self.own_name = f"{local_actor.creation.class_name}.{task.method}"
+
+    def is_in_other_thread(self) -> bool:
+        return self.local_actor.backlog.is_in_other_thread
 
     def failed(self, error: BaseException) -> bool:
         if isinstance(error, ActorExit | SystemExit):
@@ -180,7 +185,7 @@ class LocalActors(ActorSubmitter):
         self.creation = LocalCreator(self._runtime, self._gcs, self._objects, self)
         self.alive: dict[bytes, LocalActor] = {}
         self.running: dict[bytes, tuple[TaskRecord, Any]] = {}
-        """Suspended async calls, each with its cancel function."""
+        """Suspended async calls, each with its cancel function, and the calls that wait in a backlog."""
 
     def _connect(self, calls: ActorCalls, again: bool = False) -> None:
         """Does nothing: a local actor has no process to connect to."""
@@ -196,8 +201,10 @@ class LocalActors(ActorSubmitter):
                     core.runtime.flush()
                 return
             call = MethodCall(core, local_actor, task, payload)
-            if local_actor.loop is None:
-                self._finish_generators(local_actor)
+            creation = local_actor.creation
+            if local_actor.loop is None and creation.max_concurrency == 1 and not creation.concurrency_groups:
+                local_actor.backlog.run(call)
+            elif local_actor.loop is None:
                 with local_actor.lock:
                     call.run()
             elif call.is_ready():
@@ -205,13 +212,6 @@ class LocalActors(ActorSubmitter):
                 cancel = local_actor.loop.begin(call.coroutine)
                 if task.task_id in self.running:
                     self.running[task.task_id] = task, cancel
-
-    def _finish_generators(self, local_actor: LocalActor) -> None:
-        """An actor with one thread begins a call only when the earlier ones have ended."""
-        if local_actor.creation.max_concurrency == 1 and not local_actor.creation.concurrency_groups:
-            for producer in list(self.core.streams.producers.values()):
-                if producer.call.here.local_actor is local_actor:
-                    self.core.streams.finish(producer.call.task)
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
         if no_restart and (local_actor := self.alive.get(actor_id)) is not None:
@@ -377,7 +377,7 @@ class LocalCreator(ActorCreator):
         actors = self._actors
         actors.core.functions.keep(creation.class_id)
         actors.core.objects.wait_for_arguments(deps)
-        actors.alive[creation.task_id] = LocalActor(creation, deps, register.resources)
+        actors.alive[creation.task_id] = LocalActor(actors.core, creation, deps, register.resources)
         made = super().create(creation, register, deps, holds, wait)
         if made == creation.task_id:
             actors.restart(made)

@@ -136,6 +136,10 @@ class Call:
         while self.is_ready() and self._attempt():
             pass
 
+    def is_in_other_thread(self) -> bool:
+        """Whether another thread runs the call's generator to its end, so that a reader only has to wait."""
+        return False
+
     def is_ready(self) -> bool:
         """Waits for the arguments. If one has failed, fails the call and returns False."""
         core = self.core

@@ -7,7 +7,9 @@ actor's loop and may suspend; the consumer then waits for the item as for any ob
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -61,7 +63,7 @@ class Producer:
     def close(self) -> None:
         """Closes the generator after its consumer has dropped it."""
         with self._lock:
-            if not self.over:
+            if not self.over and not self._running:
                 self.call.scope.run(close_quietly, self._iterator)
                 self._end()
 
@@ -157,18 +159,32 @@ class LocalStreams(StreamManager):
 
     def begin(self, task: TaskRecord) -> None:
         """Runs a generator to its first item, or a "dynamic" one to its end. Call without the lock."""
-        self._run(task, to_end=task.num_returns == DYNAMIC)
+        if task.num_returns == DYNAMIC:
+            self._run_to_end(task, math.inf, lambda: False)
+        elif (producer := self.producers.get(task.task_id)) is not None:
+            producer.advance()
 
-    def finish(self, task: TaskRecord) -> None:
-        """Runs a generator to its end, unless its reader has dropped it. Call without the lock."""
-        if (record := self.records.get(task.task_id)) is not None and not record.state.dropped:
-            self._run(task, to_end=True)
+    def finish(self, task: TaskRecord, deadline: float) -> bool:
+        """Runs a generator until it ends, or is dropped or cancelled. Returns False if the deadline passes first. Call
+        without the lock."""
 
-    def _run(self, task: TaskRecord, to_end: bool) -> None:
+        def is_unwanted() -> bool:
+            record = self.records.get(task.task_id)
+            return task.cancelled or record is None or record.state.dropped
+
+        return self._run_to_end(task, deadline, is_unwanted)
+
+    def _run_to_end(self, task: TaskRecord, deadline: float, is_unwanted: Callable[[], bool]) -> bool:
         index = -1
         while (producer := self.producers.get(task.task_id)) is not None and producer.index > index:
-            index = producer.index if to_end else producer.index + 1
-            producer.advance()
+            if time.monotonic() > deadline:
+                return False
+            index = producer.index
+            if is_unwanted():
+                producer.close()
+            else:
+                producer.advance()
+        return True
 
     def drive(self, object_ids: Iterable[bytes]) -> None:
         """Advances generators until they have produced these objects. Call without the lock."""
@@ -177,7 +193,7 @@ class LocalStreams(StreamManager):
         for object_id in object_ids:
             while self.core.objects.is_pending(object_id):
                 producer = self.producers.get(object_id[:TASK_ID_BYTES])
-                if producer is None:
+                if producer is None or producer.call.is_in_other_thread():
                     break
                 before = producer.index
                 producer.advance()

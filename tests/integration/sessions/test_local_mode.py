@@ -163,6 +163,31 @@ def test_an_endless_generator_that_is_dropped_or_has_its_own_thread_holds_up_no_
     assert ftray.get([next(refs), next(refs)]) == [3, 0]
 
 
+@pytest.mark.parametrize("end", ["drop", "cancel"])
+def test_calls_behind_an_endless_generator_return_and_run_in_order_when_it_ends(end: str) -> None:
+    rows = Rows.remote()
+    refs = rows.repeat.remote()
+    before = rows.dump.remote()
+    ftray.cancel(cancelled := rows.clear.remote())
+    still = rows.dump.remote()
+    cleared = rows.clear.remote()
+    after = rows.repeat.remote()
+    assert [ftray.get(next(refs)) for _ in range(3)] == [3, 3, 3]
+    assert ftray.wait([cleared], timeout=0)[0] == []
+    if end == "cancel":
+        ftray.cancel(refs)
+    else:
+        del refs
+    assert ftray.get(list(before)) == ftray.get(list(still)) == [1, 2, 3]
+    assert [ftray.get(next(after)) for _ in range(3)] == [0, 0, 0]
+    with pytest.raises(exceptions.TaskCancelledError):
+        ftray.get(cancelled)
+    waiting = rows.clear.remote()
+    ftray.kill(rows)
+    with pytest.raises(exceptions.ActorDiedError):
+        ftray.get(waiting)
+
+
 @ftray.remote
 class Counter:
     def __init__(self, start: int = 0) -> None:
