@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ftray import system
@@ -283,6 +283,10 @@ class _Mapped(Completions[Any]):
         self._submit = submit
         self._items: Iterator[Any] | None = items
         self._limit = limit
+        self._unsubmitted: list[Any] = []
+        """The item that has been read but not submitted, if any."""
+        self._submitted: list[ObjectRef[Any]] = []
+        """The references that are not held yet."""
 
     def __next__(self) -> Any:
         if self._items is not None and (self._limit is None or len(self._held) < self._limit):
@@ -290,32 +294,41 @@ class _Mapped(Completions[Any]):
         return super().__next__()
 
     def _fill(self, items: Iterator[Any]) -> None:
-        refs: list[ObjectRef[Any]] = []
         room = None if self._limit is None else self._limit - len(self._held)
         try:
-            while room is None or len(refs) < room:
+            while room is None or len(self._submitted) < room:
                 try:
-                    item = next(items)
+                    if not self._unsubmitted:
+                        self._unsubmitted.extend(islice(items, 1))  # No handler runs between reading and storing.
                 except BaseException as error:
                     if not raised_by_handler(error):
                         self._items = None
-                    if isinstance(error, StopIteration):
-                        break
                     raise
+                if not self._unsubmitted:
+                    self._items = None
+                    break
                 try:
-                    ref = self._submit(item)
+                    self._on_submitted(self._submit(self._unsubmitted[0]))
                 except BaseException as error:
-                    if raised_by_handler(error):  # `remote` runs handlers only before it submits.
-                        self._items = chain([item], items)
+                    if not raised_by_handler(error):  # `remote` runs handlers only before it submits.
+                        self._unsubmitted.clear()
                     raise
-                if not isinstance(ref, ObjectRef):
-                    raise TypeError(
-                        f"map_unordered calls functions with one result; this call returned {type(ref).__name__}"
-                    )
-                refs.append(ref)
         finally:
-            self.add(refs)
+            self._hold_submitted()
+
+    @uninterrupted
+    def _on_submitted(self, ref: Any) -> None:
+        if not isinstance(ref, ObjectRef):
+            raise TypeError(f"map_unordered calls functions with one result; this call returned {type(ref).__name__}")
+        self._submitted.append(ref)
+        self._unsubmitted.clear()
+
+    @uninterrupted
+    def _hold_submitted(self) -> None:
+        refs, self._submitted = self._submitted, []
+        self.add(refs)
 
     def close(self) -> None:
         self._items = None
+        self._unsubmitted.clear()
         super().close()

@@ -150,6 +150,10 @@ class AsyncResult:
         self._set_done()
 
 
+class _TakenByOtherThread(Exception):
+    """Another thread has changed which result is next."""
+
+
 class IMapIterator(Iterator[Any]):
     """The results of `imap`, in input order. An exception replaces its batch, and iteration can continue."""
 
@@ -180,31 +184,44 @@ class IMapIterator(Iterator[Any]):
     def next(self, timeout: float | None = None) -> Any:
         """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
         `multiprocessing.TimeoutError` after `timeout` seconds."""
-        is_ready = self._items or self._taken in self._outcomes
-        if not is_ready and not self._engine.waiting.wait_until(self._has_next, timeout):
-            raise TimeoutError(f"no result within {timeout:g} s")
-        if deferred:
-            deliver_signals()
-        return self._take_result()
+        while True:
+            is_ready = self._items or self._taken in self._outcomes
+            if not is_ready and not self._engine.waiting.wait_until(self._has_next, timeout):
+                raise TimeoutError(f"no result within {timeout:g} s")
+            if deferred:
+                deliver_signals()
+            try:
+                return self._take_result()
+            except _TakenByOtherThread:
+                pass
 
     __next__ = next
 
     @uninterrupted
     def _take_result(self) -> Any:
-        if not self._items:
-            with self._engine.lock:
-                outcome = self._outcomes.pop(self._taken, None)
-                if outcome is None:
-                    raise StopIteration
-                self._taken += 1
+        if self._items:
+            try:
+                return self._items.popleft()
+            except IndexError:
+                raise _TakenByOtherThread from None
+        with self._engine.lock:
+            if self._items:
+                raise _TakenByOtherThread
+            outcome = self._outcomes.get(self._taken)
+            if outcome is None:
+                raise StopIteration if self._ended else _TakenByOtherThread
             ok, value = outcome
-            if not ok:
-                raise value
-            self._items.extend(value)
-        return self._items.popleft()
+            # In this order, `_has_next` needs no lock to see each remaining result.
+            if ok:
+                self._items.extend(value[1:])
+            self._taken += 1
+            del self._outcomes[self._taken - 1]
+        if not ok:
+            raise value
+        return value[0]
 
     def _has_next(self) -> bool:
-        return self._ended or self._taken in self._outcomes
+        return self._ended or self._taken in self._outcomes or bool(self._items)
 
     # --- for the engine and the feed ---------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""A signal handler's exception, wherever it is raised, costs a pool or an iterator no result."""
+"""Neither a signal handler's exception nor another thread costs a pool or an iterator a result."""
 
 from __future__ import annotations
 
@@ -53,6 +53,7 @@ ITERATORS = {
     "imap": ("pool = Pool(1)", "pool.imap(abs, range(3))"),
     "imap_unordered": ("pool = Pool(1)", "pool.imap_unordered(abs, range(3), 2)"),
     "as_completed": ("make = ftray.remote(lambda n: n)", "as_completed([make.remote(n) for n in range(3)])"),
+    "map_unordered": ("make = ftray.remote(lambda n: n)", "map_unordered(make, range(3), backpressure_size=2)"),
     "ActorPool": (
         "Maker = ftray.remote(type('Maker', (), {'make': lambda self, n: n}))\n"
         "actors = [Maker.options(num_cpus=0).remote() for _ in range(3)]",
@@ -134,4 +135,30 @@ def test_a_pool_ends_after_its_submissions_were_interrupted():
         assert point > 5
     pool.close()
     pool.join()
+    """)
+
+
+def test_a_thread_goes_on_waiting_if_another_takes_the_result_that_woke_it():
+    run("""
+    import threading
+
+    def numbers():
+        yield 0
+        is_taken.wait()
+        yield 1
+
+    def overtake(frame, event, _):
+        if event == "call" and frame.f_code.co_name == "_take_result":
+            sys.setprofile(None)
+            other = threading.Thread(target=lambda: results.append(next(iterator)))
+            other.start()
+            other.join()
+            is_taken.set()
+
+    is_taken, results = threading.Event(), []
+    with Pool(1) as pool:
+        iterator = pool.imap(abs, numbers())
+        sys.setprofile(overtake)
+        results.extend(iterator)
+    assert results == [0, 1], results
     """)
