@@ -318,7 +318,8 @@ class Demands:
                 demand.unsatisfiable = False  # report again: the last reason may have been only "unknown node"
 
     def linked(self, node_id: bytes) -> list[LeaseTarget]:
-        """The levels to send at once on a new link, so that the node keeps the leases that it granted."""
+        """The levels to send at once on a new link, so that the node keeps the leases that it granted and grants no
+        others. A level of 0 is sent too, since the former link may have lost it."""
         levels = []
         for key, demand in self._demands.items():
             if demand.sent_counts.pop(node_id, None) is not None:  # set while there was no link
@@ -326,6 +327,7 @@ class Demands:
             count = demand.held.get(node_id, 0)
             if count:
                 demand.sent_counts[node_id] = count
+            if count or node_id in demand.informed_nodes:
                 levels.append(LeaseTarget(key, node_id, count))
         return levels
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.task_lease import TaskLease
-from ftray.wire.messages import LeaseHeap, LeaseReclaim
+from ftray.wire.messages import LeaseHeap
 
 REPORT_GROWTH = 1.1
 """A lease is reported again when it has grown by this factor."""
@@ -77,5 +77,7 @@ class HeapWatch:
     def _report(self, lease: TaskLease) -> None:
         if size := self.hungry_bytes(lease):
             lease.reported_bytes = size
-            kind = LeaseHeap if lease.heap_bytes else LeaseReclaim
-            self._clients.send(lease.client_id, kind(lease.lease_id, size))
+            if lease.heap_bytes:
+                self._clients.send(lease.client_id, LeaseHeap(lease.lease_id, size))
+            else:
+                self._leases.reclaim(lease, size)

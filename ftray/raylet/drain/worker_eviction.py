@@ -24,7 +24,7 @@ from ftray.scheduling import draining as d
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
 from ftray.succession.logic.owners import Owners
-from ftray.wire.messages import ExitWorker, LeaseReclaim, WorkerKillNotice
+from ftray.wire.messages import ExitWorker, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 
 ACK_WAIT_MS = 1_000.0
@@ -171,7 +171,7 @@ class WorkerEviction:
         if worker is None or self._setups.is_under_way(worker):
             self._leases.revoke(lease, self._why)  # its owner does not have it yet
         else:
-            self._clients.send(lease.client_id, LeaseReclaim(lease_id))
+            self._leases.reclaim(lease)
 
     def _end_task(self, lease_id: int, progress: DrainProgress) -> None:
         lease = self._leases.by_id[lease_id]

@@ -75,7 +75,10 @@ class Dispatcher:
         self._report_infeasible()
         if scheduler.waiting:
             for reclaim in scheduler.reclaims(now_ms):
-                self._clients.send(reclaim.client, LeaseReclaim(reclaim.lease_id or 0))
+                if reclaim.lease_id is None:
+                    self._clients.send(reclaim.client, LeaseReclaim(0))
+                elif (lease := self._leases.by_id.get(reclaim.lease_id)) is not None:
+                    self._leases.reclaim(lease)
         retry_ms = RETRY_MS if scheduler.waiting else pool.retry_in_ms(now_ms)
         if retry_ms is not None:
             self._retry.schedule(retry_ms)

@@ -149,11 +149,16 @@ class Leases:
             if row.token is None and row.client not in self.pool.workers:
                 self.scheduler.set_demand(row.client, row.class_id, 0)
 
+    def reclaim(self, lease: TaskLease, heap_bytes: int = 0) -> None:
+        """Asks the owner to return a lease when its running task has ended. `heap_bytes` is as in `LeaseReclaim`."""
+        lease.is_reclaimed = True
+        self._clients.send(lease.client_id, m.LeaseReclaim(lease.lease_id, heap_bytes))
+
     def reclaim_all(self) -> None:
         """Asks the owners to return each lease when its running task has ended."""
         for lease in list(self.by_id.values()):
             if lease.worker_id:
-                self._clients.send(lease.client_id, m.LeaseReclaim(lease.lease_id))
+                self.reclaim(lease)
             else:
                 self.end(lease)
 
@@ -181,13 +186,17 @@ class Leases:
         self.dispatch_soon()
 
     def on_hello(self, link: Link, held: dict[bytes, tuple[int, ...]]) -> None:
-        """Ends the leases that a connecting node's clients no longer hold, and reports those that have ended here."""
+        """Ends the leases that a connecting node's clients no longer hold, and reports those that have ended here.
+        Reclaims are repeated, since the former link may have lost them."""
         for lease in list(self.by_id.values()):
             worker = self._clients.by_id.get(lease.worker_id)
             granted = worker is not None and not self._setups.is_under_way(worker)  # else its owner cannot know it yet
             if granted and lease.client_id in held and lease.client_id in self._clients.remote:
                 if lease.lease_id not in held[lease.client_id]:
                     self.end(lease)
+        for lease in self.by_id.values():
+            if lease.is_reclaimed and lease.client_id in held:
+                self.reclaim(lease)
         if ended := tuple(x for ids in held.values() for x in ids if x not in self.by_id):
             link.send(LeasesEnded(ended))
 

@@ -21,7 +21,6 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
 from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Report
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, GroupMessage, PrepareBundles, ReturnBundles
-from ftray.wire.messages import LeaseReclaim
 from ftray.wire.reactor import Reactor
 
 RETRY_MS = 500.0
@@ -122,11 +121,10 @@ class PlacementGroups:
             if leases.by_id.get(lease_id) is lease:
                 leases.revoke(lease, reason)
 
-        client = self._clients.owner(lease.client_id)
-        if client is None or not lease.worker_id:
+        if self._clients.owner(lease.client_id) is None or not lease.worker_id:
             end()
         else:  # the worker may be idle, and own objects that its tasks returned
-            client.link.send(LeaseReclaim(lease_id))
+            leases.reclaim(lease)
             if not preempted or lease.retriable:
                 self._reactor.call_later(RETURN_MS, end)
 

@@ -67,6 +67,8 @@ class TaskLease(msgspec.Struct, eq=False):
     worker_id: bytes = b""
     is_granted: bool = False
     """The lease has been sent to its owner."""
+    is_reclaimed: bool = False
+    """The owner has been asked to return the lease."""
     base_bytes: int = 0
     """The smallest size of its worker since then; 0 if unknown."""
     peak_bytes: int = 0

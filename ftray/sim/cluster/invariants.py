@@ -24,6 +24,8 @@ from ftray.succession.logic.escape_log import FUNCTION
 from ftray.tasks.audit import check_tasks
 from ftray.worker.core import Core
 
+UNUSED_LEASES_MAX = 500
+
 
 def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
     """Checks, at any time, that an object exists at its live owner while a registered borrower holds a reference to it.
@@ -89,6 +91,24 @@ class Fencing:
                 self._joined[client] = joined = before.get(client, incarnation)
                 if joined < incarnation and is_settled and not client.link.closed:
                     yield f"{host.name} was fenced, and still serves process {client.pid}"
+
+
+class UnusedLeases:
+    """Checks, at any time, that no node grants leases again and again while no call starts."""
+
+    def __init__(self) -> None:
+        self._first: dict[Raylet, int] = {}
+        """The first lease of each node that was seen since the last call started. Lease ids are consecutive."""
+
+    def on_call_started(self) -> None:
+        self._first.clear()
+
+    def __call__(self, cluster: SimCluster) -> Iterator[str]:
+        for host in cluster.hosts:
+            if (node := host.running) is not None and node.raylet.leases.by_id:
+                newest = max(node.raylet.leases.by_id)
+                if (count := newest - self._first.setdefault(node.raylet, newest)) > UNUSED_LEASES_MAX:
+                    yield f"leases are granted in a loop: {count} on {host.name} while no call has started"
 
 
 def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
@@ -212,6 +232,8 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"leases ({len(leases)}, among them {leases[-1]})"
     elif not bundles and scheduler.available != scheduler.total:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
+    if wanted := [row for row in scheduler.demands() if row.want]:
+        yield f"demand for leases ({wanted[0]})"
     if (state_bytes := raylet.state_replica.room.used_bytes) or raylet.state_replica.copies:
         yield f"copies of actor state ({len(raylet.state_replica.copies)}, {state_bytes} bytes)"
     if copy_sets := raylet.replicas.count:

@@ -97,6 +97,8 @@ class World:
         self.sim = sim = Simulation(seed)
         self.where: Callable[[], str] = str
         self.checks_history = False
+        self.unused_leases: invariants.UnusedLeases | None = None
+        """Set for a program whose calls report their starts."""
         self.lacked_copies = False
         self.restarted_driver: Callable[[], object] | None = None
         """What a new driver runs if a fault ends the first, once the faults are over."""
@@ -258,6 +260,8 @@ class World:
                     self.fail(SAFETY, message)
             for message in self._fencing(self.cluster):
                 self.fail(SAFETY, message)
+            for message in self.unused_leases(self.cluster) if self.unused_leases else ():
+                self.fail(LIVENESS, message)
             for message in invariants.inconsistent_tables(self.cluster) if self._checks % AUDIT_EVERY == 0 else ():
                 self.fail(SAFETY, message)
 
@@ -358,6 +362,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     started: set[int] = set()
     progress: list[ProgressEvent] = []
     reruns = attempts.Reruns(world.cluster)
+    unused_leases = world.unused_leases = invariants.UnusedLeases()
     hungry = {step.id: step for step in program.steps if isinstance(step, Call) and step.heap_percent}
 
     def on_pause(step: int) -> None:
@@ -369,6 +374,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     def on_run(run: Run) -> None:
         process = running.thread.process
         world.sim.note(f"{process} starts step {run.step}, attempt {run.attempt}")
+        unused_leases.on_call_started()
         if (call := hungry.get(run.step)) is not None:
             process.heap_bytes = MEMORY_BYTES * call.heap_percent // 100
             world.sim.later(call.sleep_ms, partial(setattr, process, "heap_bytes", 0))
@@ -405,6 +411,10 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     def judge_second() -> None:
         report(judge_resumed(program, probe.outcomes, second.outcomes, second.runs), "The program was resumed.")
 
+    def on_resumed_run(run: Run) -> None:
+        unused_leases.on_call_started()
+        world.note_progress()
+
     probe = Probe(on_pause)
     probe.on_run = on_run
     probe.on_progress = on_progress
@@ -417,7 +427,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
         world.sim.run(world.sim.now_ms + SETTLE_MS)
         world.injector.driver_lost = False
         second = Probe()
-        second.on_run = lambda run: world.note_progress()
+        second.on_run = on_resumed_run
         world.where = second.where
         world.run_driver(partial(run_program, program, second), judge_second)
     return world.report

@@ -114,7 +114,8 @@ def test_tasks_and_actors_in_it_are_ended_before_a_bundle_is_returned() -> None:
     (task,) = node.settle()
     node.leases.by_id[task] = SimpleNamespace(lease_id=task, client_id=b"owner", worker_id=b"worker")
     asked: list[Any] = []
-    node.clients.by_id[b"owner"] = SimpleNamespace(link=SimpleNamespace(send=asked.append))
+    node.leases.reclaim = asked.append
+    node.clients.by_id[b"owner"] = SimpleNamespace()
     node.scheduler.allocate_dedicated(("actor", 0), {name: 0.5})
     (actor,) = node.settle()
     sent = len(node.sent)
