@@ -483,6 +483,10 @@ class ActorError(FtrayError):
 
     error_msg = property(str)
     preempted = False
+    _ftray_is_unsent = False
+    """Whether the actor died while none of this process's calls had been sent to it."""
+    _ftray_lost_node = ""
+    """The hex id of the actor's node, if the loss of that node has ended it."""
 
     def __init__(
         self,

@@ -338,6 +338,8 @@ class Engine(CallEngine[Effect]):
         with self.lock:
             if death is None:
                 self.scheduler.on_exited(number)
+            elif isinstance(death, ActorDiedError):
+                self.scheduler.died(number, death, death._ftray_is_unsent, death._ftray_lost_node)
             else:
                 self.scheduler.died(number, death)
         self.workers.pop(number, None)

@@ -14,6 +14,8 @@ Rules:
 - When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
   after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
   batch that kills workers.
+- An idle worker's death is noticed only when it is given a batch. That batch is not blamed if it was never sent, unless
+  the worker is newer than the batch, which bounds the attempts. The workers of one lost node count as one death.
 - A result that is lost with its node before it was fetched counts as a death of its batch (`retry`).
 - A worker that fails to start is replaced, up to `STARTS_FAILED_MAX` times in a row. Workers that were starting at the
   same time count once, since one lost node ends them all. After that, or after an initializer error, the scheduler is
@@ -80,6 +82,10 @@ class Batch(Struct, eq=False):
     number: int = 0
     """Position in submission order."""
     deaths: int = 0
+    newest_worker: int = 0
+    """The number of the newest worker when the batch was submitted."""
+    lost_node: str = ""
+    """The latest node whose loss has counted as a death."""
     solo: bool = False
     """Whether the batch must be its worker's only batch."""
     is_packed: bool = False
@@ -153,6 +159,14 @@ class WorkerState(Struct, eq=False):
     """Number of runs finished."""
 
 
+def _counts_against(batch: Batch, worker_number: int, is_unsent: bool, lost_node: str) -> bool:
+    """Whether a worker's death counts against its oldest batch. Notes a lost node that does."""
+    if (is_unsent and worker_number <= batch.newest_worker) or (lost_node and lost_node == batch.lost_node):
+        return False
+    batch.lost_node = lost_node or batch.lost_node
+    return True
+
+
 class PoolScheduler:
     """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
@@ -211,6 +225,7 @@ class PoolScheduler:
         for batch in batches:
             self._submitted += 1
             batch.number = self._submitted
+            batch.newest_worker = self._started
             if self.broken is None:
                 self.pending.append(batch)
             else:
@@ -374,8 +389,9 @@ class PoolScheduler:
         worker.takes_bundles = takes_bundles and self.depth_max > 1 and self.batches_max == inf
         self._relist(worker)
 
-    def died(self, number: int, error: BaseException) -> None:
-        """Replaces a dead worker and requeues its batches."""
+    def died(self, number: int, error: BaseException, is_unsent: bool = False, lost_node: str = "") -> None:
+        """Replaces a dead worker and requeues its batches. `is_unsent` says that none of them has reached it, and
+        `lost_node` names its node if that was lost."""
         worker = self.workers.pop(number, None)
         if worker is None or worker.state == STOPPING:
             return
@@ -387,16 +403,17 @@ class PoolScheduler:
                 return
         self._stop_worker(worker)
         self._runs_in_flight -= len(worker.runs)
-        self.retry([batch for run in worker.runs for batch in run.batches], error)
+        batches = [batch for run in worker.runs for batch in run.batches]
+        self.retry(batches, error, blames=bool(batches) and _counts_against(batches[0], number, is_unsent, lost_node))
 
-    def retry(self, batches: list[Batch], error: BaseException) -> None:
-        """Requeues batches whose worker or result is lost, and blames the first. Starts a worker if one is missing."""
+    def retry(self, batches: list[Batch], error: BaseException, blames: bool = True) -> None:
+        """Requeues batches whose worker or result is lost, and may blame the first. Replaces a missing worker."""
         if self.broken is not None:
             self._effects.extend(Fail(batch, self.broken) for batch in batches)
             return
         for batch in batches:
             batch.solo = True
-        if batches:
+        if blames:
             batches[0].deaths += 1
             if batches[0].deaths > DEATHS_MAX:
                 self._effects.append(Fail(batches.pop(0), error))

@@ -106,6 +106,8 @@ def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
     record = calls.cause
     if isinstance(error, ActorError) and isinstance(record, ActorRecord) and record.cause is not None:
         error.preempted = record.kind != DeathKind.CREATION_FAILED and _DRAINED.search(record.cause.reason) is not None
+        error._ftray_is_unsent = task is None and not calls.ran
+        error._ftray_lost_node = record.cause.node_id if record.cause.what == "node" else ""
     return error
 
 

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-import pytest
+import signal
+import time
 
+import pytest
+from support.aimed_faults import isolation_of
+from support.simulation import QUICK_DEATHS, simulated
+
+from ftray import system
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape
 from ftray.chaos.programs.steps import Survey
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Layout, Scenario
+from ftray.util.multiprocessing import Pool
 
 pytestmark = pytest.mark.heavy
 
@@ -30,3 +37,29 @@ def test_a_batch_runs_again_if_its_result_is_lost_before_it_is_fetched(interface
 def test_many_workers_that_die_together_in_their_initializers_are_replaced():
     report = run_with_node_loss(Survey(1, workers=8, prepares=True), 100.0)
     assert report.ok, report.message
+
+
+def pid_after(delay_s):
+    time.sleep(delay_s)
+    return system.getpid()
+
+
+@pytest.mark.parametrize("fault", ["workers", "node", "silence"])
+@simulated(nodes=1, cpus=8, settings=QUICK_DEATHS)
+def test_workers_that_die_while_they_are_idle_fail_no_call(cluster, fault):
+    (node,) = cluster.nodes
+    with Pool(8) as pool:
+        pids = set(pool.map(pid_after, [1.0] * 8, 1))
+        assert len(pids) == 8
+        cluster.add_node(8)
+        if fault == "workers":
+            for pid in pids:
+                node.machine.processes[pid].send_signal(signal.SIGKILL)
+            time.sleep(1)  # Virtual time, in which the pool has nothing to do.
+        elif fault == "node":
+            cluster.kill_node(node)
+        else:
+            isolation_of(cluster, node).begin()
+        assert pool.apply(abs, (-1,)) == 1
+        if fault == "silence":
+            cluster.kill_node(node)

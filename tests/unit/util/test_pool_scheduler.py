@@ -265,6 +265,30 @@ def test_a_lost_batch_goes_first_on_another_worker_and_fails_in_the_end() -> Non
     assert runs(scheduler) == [(number + 1, 1)]
 
 
+@pytest.mark.parametrize(("evidence", "deaths"), [({"is_unsent": True}, 0), ({"lost_node": "a"}, 1)])
+def test_a_batch_outlasts_many_workers_that_were_dead_before_it_came(evidence, deaths) -> None:
+    scheduler = scheduler_of(2 * DEATHS_MAX)
+    innocent = batch()
+    scheduler.submit([innocent])
+    for number in range(1, 2 * DEATHS_MAX + 1):
+        assert runs(scheduler) == [(number, 0)]
+        scheduler.died(number, DEATH, **evidence)
+    assert innocent.deaths == deaths
+
+
+@pytest.mark.parametrize("evidence", [lambda number: {"is_unsent": True}, lambda number: {"lost_node": str(number)}])
+def test_a_batch_fails_if_all_its_new_workers_or_their_nodes_die(evidence) -> None:
+    scheduler = scheduler_of(1)
+    killer = batch()
+    scheduler.submit([killer])
+    for number in range(1, DEATHS_MAX + 3):
+        if Fail(killer, DEATH) in scheduler.take_effects():
+            return
+        scheduler.died(number, DEATH, **evidence(number))
+        scheduler.started(number + 1)
+    assert Fail(killer, DEATH) in scheduler.take_effects()
+
+
 def test_an_idle_worker_that_dies_is_replaced_and_gets_nothing() -> None:
     scheduler = scheduler_of(2)
     scheduler.died(1, DEATH)
