@@ -8,6 +8,8 @@ finds a worker for each grant, and calls `end_lease` when the owner returns it o
 Rules:
 - Demand is a level, not a request. It is idempotent, and a lease that ends while still wanted is granted again without
   a message from the client.
+- A revoked lease counts towards that level until it ends, as it does for its client. A replacement would be returned
+  and granted in a loop.
 - A blocked worker lends only its CPU, and takes it back unconditionally: free CPU may be negative for a while.
 
 Cost: the end of a client's last lease visits its waiting classes. Other events touch only the records that they name.
@@ -106,7 +108,7 @@ class LeaseScheduler:
 
     __slots__ = (
         "_bundle_gpus", "_clients", "_dedicated", "_policy", "_group_gpus", "_leases", "_next_lease_id", "_node",
-        "_reports", "_shapes", "_turns", "accelerators", "cpus", "heap", "blocked_limit", "occupied_gpus",
+        "_reports", "_revoked", "_shapes", "_turns", "accelerators", "cpus", "heap", "blocked_limit", "occupied_gpus",
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0, config: Callable[[], Config] = Config) -> None:
@@ -123,6 +125,7 @@ class LeaseScheduler:
         """The GPUs of each bundle, by the bundle's GPU resource name."""
         self._clients: dict[bytes, Client] = {}
         self._leases: dict[int, Lease] = {}
+        self._revoked: dict[int, DemandClass] = {}
         self._next_lease_id = base + 1
         self._dedicated: dict[Hashable, Dedicated] = {}
         self._turns = Turns()
@@ -192,8 +195,12 @@ class LeaseScheduler:
             demand.want = 0  # It leaves its queue.
             self._refresh(demand)
             demand.shape = self._intern(demand.shape.request, demand.job_id, priority, demand.shape.heap_bytes)
-        demand.want = want
-        if not want:
+        demand.declared = want
+        self._apply_level(demand)
+
+    def _apply_level(self, demand: DemandClass) -> None:
+        demand.want = max(0, demand.declared - demand.revoked)
+        if not demand.want:
             demand.reported = False  # later demand is reported again
         self._refresh(demand)
 
@@ -274,10 +281,21 @@ class LeaseScheduler:
                 grants.append(self._grant(chosen, choice.backfill_ms))
         return grants
 
+    def revoke(self, lease_id: int) -> None:
+        """Frees the resources of a task lease that its owner still holds. `end_lease` follows."""
+        if (lease := self._leases.get(lease_id)) is not None and (demand := lease.demand) is not None:
+            demand.revoked += 1
+            self._apply_level(demand)
+            self.end_lease(lease_id)
+            self._revoked[lease_id] = demand
+
     def end_lease(self, lease_id: int) -> None:
         """The owner returned the lease, or its worker is dead. Ignores an unknown lease."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
+            if (revoked_from := self._revoked.pop(lease_id, None)) is not None:
+                revoked_from.revoked -= 1
+                self._apply_level(revoked_from)
             return
         self._node.release(lease.held)
         if lease.share:
@@ -399,10 +417,10 @@ class LeaseScheduler:
         return {(GPU, number): units for number, units in lease.share} | self.accelerators.parts(lease_id)
 
     def held(self, client: bytes, class_id: int) -> int:
-        """How many leases of a class a client has."""
+        """How many leases of a class a client has, including revoked ones."""
         owner = self._clients.get(client)
         demand = owner.classes.get(class_id) if owner is not None else None
-        return len(demand.held) if demand is not None else 0
+        return len(demand.held) + demand.revoked if demand is not None else 0
 
     def runs(self, lease_ids: Iterable[int]) -> bool:
         """Whether any of these leases has not ended."""
@@ -458,14 +476,14 @@ class LeaseScheduler:
                 demand.class_id,
                 None,
                 demand.job_id,
-                demand.want,
-                len(demand.held),
+                demand.declared,
+                len(demand.held) + demand.revoked,
                 demand.shape.amounts,
                 self._policy.explain(demand) if demand.want > len(demand.held) else "",
             )
             for client in self._clients.values()
             for demand in client.classes.values()
-            if demand.want or demand.held
+            if demand.declared or demand.held
         ]
         for entry in self._dedicated.values():
             if not entry.lease_id:

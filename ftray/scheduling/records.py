@@ -92,6 +92,10 @@ class DemandClass(msgspec.Struct, eq=False):
     shape: Shape
     want: int = 0
     held: dict[int, Lease] = {}
+    declared: int = 0
+    """The client's demand. It exceeds `want` by the revoked leases."""
+    revoked: int = 0
+    """How many leases have lost their resources, and have not been returned yet."""
     turn: int = 0
     since_ms: float = 0.0
     """When the class began to wait, or was last served."""

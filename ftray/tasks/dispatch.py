@@ -263,6 +263,9 @@ class TaskDispatcher:
         self._families: WeakValueDictionary[Any, Siblings[ClassQueue]] = WeakValueDictionary()
         self._holding: dict[Siblings[ClassQueue], None] = {}
         """The families of siblings that may have classes which wait without a lease."""
+        self._replacing: dict[ClassQueue, int] = {}
+        """The classes of leases that have ended with their workers, and the ticks since then. The demand for a
+        replacement lingers like an idle lease."""
 
     def class_for(self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True) -> ClassQueue:
         """The queue of a scheduling class, created on first use."""
@@ -840,7 +843,7 @@ class TaskDispatcher:
             lease.closing = lease.solo = True
         cls.unneeded = cls.unneeded + 1 if not cls.queue and len(cls.leases) > cls.want else 0
         is_replaced = cls.unneeded > UNNEEDED_MAX and cls.want > 0
-        if not cls.queue and (early or (cls.unneeded and not is_replaced)):
+        if not cls.queue and (early or cls.unneeded) and not is_replaced:
             self.give_back(lease)
             return
         lease.has_free_slot = True
@@ -910,9 +913,10 @@ class TaskDispatcher:
 
     def lost(self, lease: Lease) -> list[TaskRecord]:
         """The worker died. Returns its unfinished tasks, oldest first, marked solo unless it was killed on purpose. The
-        demand is unchanged. If the running task is known, it comes first.
+        demand is unchanged for now. If the running task is known, it comes first.
         """
         self._remove(lease)
+        self._replacing[lease.cls] = 0
         tasks = sorted(lease.inflight.values(), key=lambda task: task.push_number != lease.started)
         lease.inflight.clear()
         for task in tasks:
@@ -934,6 +938,7 @@ class TaskDispatcher:
         unstarted = self._taken(list(lease.inflight.values()))
         lease.inflight.clear()
         self._remove(lease)
+        self._replacing[lease.cls] = 0
         self.requeue(unstarted)
         return task
 
@@ -967,12 +972,18 @@ class TaskDispatcher:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
                     self.give_back(lease)
+        for cls, ticks in list(self._replacing.items()):
+            self._replacing[cls] = ticks + 1
+            if ticks >= linger_ticks:
+                del self._replacing[cls]
+                self.lower_demand(cls, self.demands)
         for siblings in list(self._holding):
             for _ in range(siblings.tick()):
                 self._release(siblings, siblings.oldest())
             if siblings.oldest() is None and not siblings.asking():
                 del self._holding[siblings]
-        return bool(self.leases or self.backpressure.held) or any(siblings.oldest() for siblings in self._holding)
+        has_held_tasks = any(siblings.oldest() for siblings in self._holding)
+        return bool(self.leases or self._replacing or self.backpressure.held or has_held_tasks)
 
     def _tick_busy(self, lease: Lease) -> None:
         """Notices whether a lease with tasks in flight is blocked, is stuck, or runs a straggler."""

@@ -140,7 +140,7 @@ class LeaseFences:
         if self._leases.has_devices(lease.lease_id, lease.gpus):
             self._clients.send(lease.worker_id, SettleLease(lease.lease_id))
         lease.move(Stage.REVOKED)
-        self._scheduler.end_lease(lease.lease_id)
+        self._scheduler.revoke(lease.lease_id)
         self._review_demand(lease.client_id)
 
     def _is_silent(self, owner_id: bytes) -> bool:

@@ -28,6 +28,21 @@ def grants(scheduler: LeaseScheduler, now_ms: float = 0, max_grants: int = 1000)
     return [grant for grant in found if isinstance(grant, Grant)]
 
 
+def test_a_revoked_lease_is_replaced_only_when_it_ends() -> None:
+    scheduler = LeaseScheduler({"CPU": 2})
+    scheduler.set_demand(b"a", 1, 1, CPU)
+    (grant,) = grants(scheduler)
+    scheduler.revoke(grant.lease_id)
+    assert scheduler.available == {"CPU": 2.0}
+    assert grants(scheduler) == []
+    assert [(row.want, row.held) for row in scheduler.demands()] == [(1, scheduler.held(b"a", 1))] == [(1, 1)]
+    scheduler.set_demand(b"a", 1, 2)
+    assert len(grants(scheduler)) == 1
+    scheduler.end_lease(grant.lease_id)
+    assert len(grants(scheduler)) == 1
+    assert scheduler.held(b"a", 1) == 2
+
+
 def test_grants_up_to_want_and_resources() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
     scheduler.set_demand(b"a", 1, 1, CPU, b"job")

@@ -27,12 +27,12 @@ class Setup:
         for _ in range(leases):
             self.grant()
 
-    def grant(self) -> Lease:
+    def grant(self, once: bool = False) -> Lease:
         self.lease_count += 1
         number = self.lease_count
         lease = Lease(number, self.cls, b"w%d" % number, f"unix:/w{number}", b"n", 100 + number)
         self.leases.append(lease)
-        self.dispatcher.grant(lease)
+        self.dispatcher.grant(lease, once)
         return lease
 
     def submit(self, retries: int = 3) -> TaskRecord:
@@ -50,11 +50,12 @@ class Setup:
         return pushes
 
 
-def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_a_busy_loop() -> None:
+@pytest.mark.parametrize("once", [False, True])
+def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_a_busy_loop(once: bool) -> None:
     setup = Setup(leases=1)
     dispatcher = setup.dispatcher
     setup.submit()
-    while setup.grant().lease_id in dispatcher.returns:  # The raylet counts no lease, and sees a demand of one.
+    while setup.grant(once).lease_id in dispatcher.returns:  # The raylet counts no lease, and sees a demand of one.
         assert len(dispatcher.returns) <= UNNEEDED_MAX
     assert len(dispatcher.returns) == UNNEEDED_MAX
     for _ in range(3):
@@ -66,6 +67,20 @@ def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_
         setup.grant()
     dispatcher.reclaim(0)
     assert dispatcher.returns[-1] == setup.leases[-1].lease_id
+
+
+@pytest.mark.parametrize("end", ["exit", "death"])
+def test_the_demand_for_a_replacement_that_never_comes_only_lingers(end: str) -> None:
+    setup = Setup(leases=1)
+    dispatcher = setup.dispatcher
+    task = setup.submit()
+    if end == "exit":
+        dispatcher.leaving(setup.leases[0], task.task_id)
+    else:
+        dispatcher.lost(setup.leases[0])
+    assert dispatcher.tick(1) and setup.cls.want == 1
+    assert not dispatcher.tick(1) and setup.cls.want == 0
+    assert setup.cls in dispatcher.demands.values()
 
 
 def test_a_class_without_demand_keeps_no_lease() -> None:
