@@ -19,6 +19,7 @@ from multiprocessing import TimeoutError
 from operator import iadd
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import MAP
 from ftray.wire.user_signals import deferred, uninterrupted
@@ -184,10 +185,12 @@ class IMapIterator(Iterator[Any]):
     def next(self, timeout: float | None = None) -> Any:
         """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
         `multiprocessing.TimeoutError` after `timeout` seconds."""
+        deadline = None if timeout is None else system.monotonic() + timeout
         while True:
-            is_ready = self._items or self._taken in self._outcomes
-            if not is_ready and not self._engine.waiting.wait_until(self._has_next, timeout):
-                raise TimeoutError(f"no result within {timeout:g} s")
+            if not self._items and self._taken not in self._outcomes:
+                left_s = None if deadline is None else deadline - system.monotonic()
+                if not self._engine.waiting.wait_until(self._has_next, left_s):
+                    raise TimeoutError(f"no result within {timeout:g} s")
             if deferred:
                 deliver_signals()
             try:

@@ -162,3 +162,33 @@ def test_a_thread_goes_on_waiting_if_another_takes_the_result_that_woke_it():
         results.extend(iterator)
     assert results == [0, 1], results
     """)
+
+
+def test_a_timeout_ends_the_wait_of_a_thread_that_others_always_overtake():
+    run("""
+    import multiprocessing, threading
+
+    def numbers():
+        while is_wanted.acquire():
+            yield 0
+
+    def overtake(frame, event, _):
+        if event == "call" and frame.f_code.co_name == "wait_until":
+            is_wanted.release()
+        elif event == "call" and frame.f_code.co_name == "_take_result":
+            other = threading.Thread(target=iterator.next)
+            other.start()
+            other.join()
+
+    is_wanted = threading.Semaphore(1)
+    with Pool(1) as pool:
+        iterator = pool.imap(abs, numbers())
+        iterator.next()
+        sys.setprofile(overtake)
+        try:
+            result = iterator.next(timeout=0.5)
+        except multiprocessing.TimeoutError as error:
+            result = error
+        sys.setprofile(None)
+    assert str(result) == "no result within 0.5 s", result
+    """)
