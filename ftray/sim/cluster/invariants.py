@@ -98,16 +98,16 @@ class UnusedLeases:
 
     def __init__(self) -> None:
         self._first: dict[Raylet, int] = {}
-        """The first lease of each node that was seen since the last call started. Lease ids are consecutive."""
+        """Each node's next lease id at the first check since the last call started."""
 
     def on_call_started(self) -> None:
         self._first.clear()
 
     def __call__(self, cluster: SimCluster) -> Iterator[str]:
         for host in cluster.hosts:
-            if (node := host.running) is not None and node.raylet.leases.by_id:
-                newest = max(node.raylet.leases.by_id)
-                if (count := newest - self._first.setdefault(node.raylet, newest)) > UNUSED_LEASES_MAX:
+            if (node := host.running) is not None:
+                next_id = node.raylet.leases.scheduler.next_lease_id
+                if (count := next_id - self._first.setdefault(node.raylet, next_id)) > UNUSED_LEASES_MAX:
                     yield f"leases are granted in a loop: {count} on {host.name} while no call has started"
 
 

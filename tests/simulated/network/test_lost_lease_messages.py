@@ -81,3 +81,25 @@ def test_the_simulator_counts_the_leases_since_a_call_has_started(cluster):
     check.on_call_started()
     assert not list(check(cluster.world.cluster))
     ftray.get(refs)
+
+
+@simulated(nodes=1, cpus=2)
+def test_the_simulator_does_not_count_leases_from_before_a_call_has_started(cluster):
+    """The newest lease that a node still holds may be much older than the last one that it granted."""
+    invariants.UNUSED_LEASES_MAX = 5  # in this test's forked process
+    (node,) = cluster.nodes
+
+    def wait_for_leases(count):
+        wait_until(lambda: len(node.node.raylet.leases.by_id) == count, LIMIT_S, f"the node has {count} leases")
+
+    refs = [work.remote(LIMIT_S)]
+    wait_for_leases(1)
+    ftray.get([work.options(max_calls=1).remote(0.0) for _ in range(10)])
+    wait_for_leases(1)
+
+    check = invariants.UnusedLeases()
+    assert not list(check(cluster.world.cluster))
+    refs.append(work.remote(1.0))
+    wait_for_leases(2)
+    assert not list(check(cluster.world.cluster))
+    ftray.get(refs)
