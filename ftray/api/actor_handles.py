@@ -256,7 +256,7 @@ class ActorMethod(Method[P, R]):
             warn_if_repeated(core, context, method.calls.actor_id, method.info.own_name)
         data, deps, holds, kept = pack(core, args, kwargs, method.info.name) if args or kwargs else NOTHING
         count = method.num_returns
-        task_id = context.prefix + context.counter().to_bytes(4, "little")
+        task_id = method.calls.latest_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id,
             method.info,

@@ -83,6 +83,7 @@ class ActorCalls:
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
         "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call", "charges", "_process",
+        "latest_id",
     )  # fmt: skip
 
     def __init__(
@@ -109,6 +110,8 @@ class ActorCalls:
         """The link leads to a live incarnation: calls may be pushed."""
         self.unread: list[tuple[bytes, int, int]] = []
         """`awaited_results` of the links to this incarnation that broke."""
+        self.latest_id = b""
+        """The task id of the last call that the program has made."""
         self.queue: deque[TaskRecord] = deque()
         self.inflight: dict[bytes, TaskRecord] = {}
         """The pushed calls of all lanes, oldest first."""

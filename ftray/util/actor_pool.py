@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import operator
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic
@@ -25,7 +25,7 @@ from ftray import system
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
-from ftray.exceptions import ActorDiedError, GetTimeoutError
+from ftray.exceptions import ActorDiedError, FtrayError, GetTimeoutError
 from ftray.util.arrivals import Arrivals
 from ftray.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.worker.objects.refs import ObjectRef
@@ -122,25 +122,25 @@ class ActorPool(Generic[V]):
             self._queue.append((fn, value))
 
     def _start(self, fn: Fn[V], value: V) -> None:
-        actor = self._idle.pop()
+        actor = self._idle[-1]
         try:
-            result = fn(actor, value)
-            refs = result if isinstance(result, list | tuple) else [result]
-            for ref in refs:
-                if not isinstance(ref, ObjectRef):
-                    raise TypeError(
-                        f"fn must return the reference of its call (or a list of them), not {type(ref).__name__}: "
-                        "return actor.method.remote(value)"
-                    )
-                if ref._id in self._slot_of:
-                    raise ValueError(f"fn returned {ref!r} for two values: it must call the actor for each")
+            del self._idle[-1]  # A handler could run after `pop()`.
+            self._add_slot(actor, fn(actor, value))
         except BaseException:
             self._idle.append(actor)
             raise
-        self._add_slot(actor, result, refs)
 
     @uninterrupted
-    def _add_slot(self, actor: ActorHandle, result: Any, refs: Sequence[ObjectRef[Any]]) -> None:
+    def _add_slot(self, actor: ActorHandle, result: Any) -> None:
+        refs = result if isinstance(result, list | tuple) else [result]
+        for ref in refs:
+            if not isinstance(ref, ObjectRef):
+                raise TypeError(
+                    f"fn must return the reference of its call (or a list of them), not {type(ref).__name__}: "
+                    "return actor.method.remote(value)"
+                )
+            if ref._id in self._slot_of:
+                raise ValueError(f"fn returned {ref!r} for two values: it must call the actor for each")
         slot = _Slot(self._next_index, actor, result, None)
         self._next_index += 1
         self._slots[slot.index] = slot
@@ -153,11 +153,32 @@ class ActorPool(Generic[V]):
 
     def _start_queued(self) -> None:
         while self._queue and self._idle:
-            fn, value = self._queue.popleft()
+            fn, value = self._queue[0]
+            calls = self._idle[-1]._ftray_calls
+            latest_id = calls.latest_id
             try:
+                del self._queue[0]  # A handler could run after `popleft()`.
                 self._start(fn, value)
-            except Exception as error:
-                self._not_started(error)
+            except BaseException as error:
+                self._on_start_failed(fn, value, error, has_called=calls.latest_id != latest_id)
+
+    @uninterrupted
+    def _on_start_failed(self, fn: Fn[V], value: V, error: BaseException, has_called: bool) -> None:
+        """Makes an error of `fn` the submission's result. An interrupt is raised instead, and the submission keeps its
+        place."""
+        if isinstance(error, Exception) and not raised_by_handler(error):
+            self._not_started(error)
+            return
+        if has_called:
+            self._not_started(
+                FtrayError(
+                    f"the result of this call is lost: {type(error).__name__} interrupted fn after it had called the "
+                    "actor. Submit the value again if the call is safe to repeat, and let the call be fn's last step"
+                )
+            )
+        else:
+            self._queue.appendleft((fn, value))
+        raise error
 
     def _not_started(self, error: Exception) -> None:
         slot = _Slot(self._next_index, None, None, error)
@@ -234,8 +255,12 @@ class ActorPool(Generic[V]):
         if self._queue and not self._idle and not self._slot_of and self._last_death is not None:
             # The last actor is dead. Until `push` adds another, each submission fails with that error.
             for _ in range(len(self._queue)):
-                self._queue.popleft()
-                self._not_started(ActorDiedError(f"no actor of the pool is left; the last error: {self._last_death}"))
+                self._fail_first_queued()
+
+    @uninterrupted
+    def _fail_first_queued(self) -> None:
+        self._queue.popleft()
+        self._not_started(ActorDiedError(f"no actor of the pool is left; the last error: {self._last_death}"))
 
     @uninterrupted
     def _finish_arrived(self) -> None:

@@ -59,6 +59,10 @@ ITERATORS = {
         "actors = [Maker.options(num_cpus=0).remote() for _ in range(3)]",
         "ActorPool(actors).map(lambda actor, n: actor.make.remote(n), range(3))",
     ),
+    "ActorPool with a queue": (
+        "actor = ftray.remote(type('Maker', (), {'make': lambda self, n: n})).remote()",
+        "ActorPool([actor]).map(lambda actor, n: actor.make.remote(n), range(3))",
+    ),
 }
 
 
@@ -81,6 +85,38 @@ def test_an_interrupted_iterator_goes_on_with_all_its_results(name):
         assert point > 5
         """,
     )
+
+
+@pytest.mark.parametrize("has_called", [False, True])
+def test_an_actor_pool_repeats_an_interrupted_fn_unless_it_has_called_the_actor(has_called):
+    run(f"""
+    @ftray.remote
+    class Log:
+        values = []
+
+        def add(self, n):
+            self.values.append(n)
+            return list(self.values)
+
+    def call(actor, n):
+        is_interrupted = n == 1 and next(attempts) == 0
+        if is_interrupted and not {has_called}:
+            signal.raise_signal(signal.SIGUSR1)
+        ref = actor.add.remote(n)
+        if is_interrupted:
+            signal.raise_signal(signal.SIGUSR1)
+        return ref
+
+    attempts, outcomes = itertools.count(), []
+    iterator = ActorPool([Log.remote()]).map(call, range(3))
+    for _ in range(5):
+        try:
+            outcomes.append(next(iterator))
+        except Exception as error:
+            outcomes.append(type(error).__name__)
+    outcomes.remove("Interrupt")
+    assert outcomes == [[0], "FtrayError" if {has_called} else [0, 1], [0, 1, 2], "StopIteration"], outcomes
+    """)
 
 
 def test_map_unordered_submits_an_item_again_whose_pickling_was_interrupted():
