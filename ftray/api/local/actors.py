@@ -18,7 +18,7 @@ from functools import partial
 from types import AsyncGeneratorType
 from typing import Any
 
-from ftray.api.local.backlog import Backlog
+from ftray.api.local.backlog import Backlog, Work
 from ftray.api.local.calls import Call
 from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
@@ -61,7 +61,7 @@ class LocalActor:
         """The instance and its method lookup."""
         self.loop: Loop | None = None
         self.lock = threading.RLock()
-        self.backlog = Backlog(core, creation.task_id, self.lock)
+        self.backlog = Backlog(core)
         self.codec: StateCodec | None = None
         self.saved: tuple[bytes, list[Any]] | None = None
         """A durable actor's pickled state, and the references in it."""
@@ -111,8 +111,20 @@ class MethodCall(Call):
         self.local_actor = local_actor
         self.own_name = f"{local_actor.creation.class_name}.{task.method}"
 
-    def is_in_other_thread(self) -> bool:
-        return self.local_actor.backlog.is_in_other_thread
+    def start(self) -> None:
+        loop = self.local_actor.loop
+        running = self.core.actors.running
+        task = self.task
+        if self.core.actors.find_or_fail(task) is None:
+            return
+        if loop is None:
+            with self.local_actor.lock:
+                self.run()
+        elif self.is_ready():
+            running[task.task_id] = task, None
+            cancel = loop.begin(self.coroutine)
+            if task.task_id in running:
+                running[task.task_id] = task, cancel
 
     def failed(self, error: BaseException) -> bool:
         if isinstance(error, ActorExit | SystemExit):
@@ -171,7 +183,7 @@ class MethodCall(Call):
             self.core.actors.running.pop(self.task.task_id, None)
 
 
-def _raise_exit() -> None:
+def _raise_exit(*args: Any, **kwargs: Any) -> None:
     raise ActorExit
 
 
@@ -194,24 +206,32 @@ class LocalActors(ActorSubmitter):
         core = self.core
         task.actor = calls
         with core.submitter.entered(task):
-            local_actor = self.alive.get(calls.actor_id)
-            if calls.state == DEAD or local_actor is None:
-                with core.runtime.lock:
-                    core.task_manager.fail(task, death_error(calls, task))
-                    core.runtime.flush()
+            if (local_actor := self.find_or_fail(task)) is None:
                 return
             call = MethodCall(core, local_actor, task, payload)
             creation = local_actor.creation
-            if local_actor.loop is None and creation.max_concurrency == 1 and not creation.concurrency_groups:
+            if not creation.asynchronous and creation.max_concurrency == 1 and not creation.concurrency_groups:
                 local_actor.backlog.run(call)
-            elif local_actor.loop is None:
-                with local_actor.lock:
-                    call.run()
-            elif call.is_ready():
-                self.running[task.task_id] = task, None
-                cancel = local_actor.loop.begin(call.coroutine)
-                if task.task_id in self.running:
-                    self.running[task.task_id] = task, cancel
+            elif local_actor.backlog.is_in_other_thread:  # The actor has yet to be constructed.
+                local_actor.backlog.postpone(Work(partial(Backlog(core).run, call), (), task))
+            else:
+                Backlog(core).run(call)
+
+    def find_or_fail(self, task: TaskRecord) -> LocalActor | None:
+        """Returns a call's actor. If that is dead, fails the call instead. Call without the lock."""
+        core = self.core
+        calls = task.actor
+        local_actor = self.alive.get(calls.actor_id)
+        if calls.state != DEAD and local_actor is not None:
+            return local_actor
+        with core.runtime.lock:
+            core.task_manager.fail(task, death_error(calls, task))
+            core.runtime.flush()
+        return None
+
+    def mark_dead(self, actor_id: bytes, error: object) -> None:
+        super().mark_dead(actor_id, error)
+        self.ended(actor_id)
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
         if no_restart and (local_actor := self.alive.get(actor_id)) is not None:
@@ -376,13 +396,16 @@ class LocalCreator(ActorCreator):
     ) -> bytes:
         actors = self._actors
         actors.core.functions.keep(creation.class_id)
-        actors.core.objects.wait_for_arguments(deps)
-        actors.alive[creation.task_id] = LocalActor(actors.core, creation, deps, register.resources)
+        local_actor = LocalActor(actors.core, creation, deps, register.resources)
+        has_arguments = local_actor.backlog.wait_for_arguments(deps)
+        actors.alive[creation.task_id] = local_actor
         made = super().create(creation, register, deps, holds, wait)
-        if made == creation.task_id:
+        if made != creation.task_id:
+            actors.alive.pop(creation.task_id, None)
+        elif has_arguments or wait:
             actors.restart(made)
         else:
-            actors.alive.pop(creation.task_id, None)
+            local_actor.backlog.postpone(Work(partial(actors.restart, made), deps))
         return made
 
 

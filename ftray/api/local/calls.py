@@ -19,6 +19,7 @@ from traceback import walk_tb
 from types import GeneratorType
 from typing import Any
 
+from ftray.api.local.backlog import Backlog
 from ftray.api.local.core import LocalCore, Place, place
 from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
@@ -46,11 +47,7 @@ class LocalSubmitter(TaskSubmitter):
         here = Place(core, task.cls.resources)
         find = partial(core.function, task.function.function_id)
         with self.entered(task):
-            core.running.append(here)
-            try:
-                Call(core, task, payload, here, task.cls.environment, find).run()
-            finally:
-                core.running.remove(here)
+            Backlog(core).run(Call(core, task, payload, here, task.cls.environment, find))
 
     @contextmanager
     def entered(self, task: TaskRecord) -> Iterator[None]:
@@ -130,6 +127,15 @@ class Call:
         """The function's name and the call's name."""
         self.scope = contextvars.copy_context()
         """The context in which the call and its generator run."""
+        self.backlog: Backlog | None = None
+
+    def start(self) -> None:
+        """Runs the call when its turn has come, and counts its resources meanwhile."""
+        self.core.running.append(self.here)
+        try:
+            self.run()
+        finally:
+            self.core.running.remove(self.here)
 
     def run(self) -> None:
         """Runs the call to completion, or a generator to its first item."""
@@ -138,7 +144,7 @@ class Call:
 
     def is_in_other_thread(self) -> bool:
         """Whether another thread runs the call's generator to its end, so that a reader only has to wait."""
-        return False
+        return self.backlog is not None and self.backlog.is_in_other_thread
 
     def is_ready(self) -> bool:
         """Waits for the arguments. If one has failed, fails the call and returns False."""

@@ -153,9 +153,9 @@ class LocalObjects(ObjectAccess):
         self.streams.drive([ref._id for ref in refs])
         return super().wait_ready(refs, timeout_s, stops_at_error)
 
-    def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]]) -> Entry | None:
+    def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]], timeout_s: float | None = None) -> Entry | None:
         """`wait_ready` for the dependencies of a call."""
-        return self.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], None) if deps else None
+        return self.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], timeout_s) if deps else None
 
     def wait(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> tuple[list[Any], list[Any]]:
         ids = [ref._id for ref in refs]

@@ -16,6 +16,7 @@ import trio
 
 import ftray
 from ftray import exceptions
+from ftray.api.local import backlog
 from ftray.util import state
 
 SESSION = {"local_mode": True, "num_cpus": 4, "namespace": "team", "runtime_env": {"env_vars": {"OF_JOB": "1"}}}
@@ -186,6 +187,77 @@ def test_calls_behind_an_endless_generator_return_and_run_in_order_when_it_ends(
     ftray.kill(rows)
     with pytest.raises(exceptions.ActorDiedError):
         ftray.get(waiting)
+
+
+@ftray.remote
+class Gate:
+    def __init__(self) -> None:
+        self.is_open = asyncio.Event()
+
+    async def open(self) -> None:
+        self.is_open.set()
+
+    async def pass_through(self, value: int) -> int:
+        await self.is_open.wait()
+        return 1 // value
+
+
+class Keeper:
+    def __init__(self, kept: int = 0) -> None:
+        self.kept = kept
+
+    def add(self, value: int) -> int:
+        self.kept += value
+        return self.kept
+
+
+class AsyncKeeper(Keeper):
+    async def ping(self) -> None:
+        pass
+
+
+@pytest.fixture
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backlog, "CALLER_WAIT_S", 0.02)
+
+
+@pytest.mark.usefixtures("short_waits")
+def test_a_task_whose_argument_waits_behind_an_endless_generator_lets_the_driver_drop_it() -> None:
+    rows = Rows.remote()
+    refs = rows.repeat.remote()
+    consumer = ftray.remote(lambda value: [value]).remote(rows.clear.remote())
+    del refs
+    assert ftray.get(consumer) == [None]
+
+
+@pytest.mark.usefixtures("short_waits")
+@pytest.mark.parametrize(("kind", "threads"), [(Keeper, 1), (Keeper, 2), (AsyncKeeper, 2)])
+def test_calls_whose_arguments_wait_for_the_driver_return_and_run_later(kind: type, threads: int) -> None:
+    gate = Gate.remote()
+    one, failed = gate.pass_through.remote(1), gate.pass_through.remote(0)
+    keeper = ftray.remote(kind).options(max_concurrency=threads)
+    chained = add.remote(add.remote(one, 1), 1)
+    items = count.remote(one)
+    method = keeper.remote(10).add.remote(one)
+    constructed = keeper.remote(one)
+    in_order = [constructed.add.remote(10), constructed.add.remote(100)]
+    failures = [add.remote(failed), keeper.remote().add.remote(failed), keeper.remote(failed).add.remote(0)]
+    ftray.cancel(cancelled := add.remote(one, 99))
+    killed = keeper.remote(one)
+    unanswered = killed.add.remote(0)
+    ftray.kill(killed)
+
+    gate.open.remote()
+    assert ftray.get([chained, method, *in_order, items.completed()]) == [3, 11, 11, 111, None]
+    assert ftray.get(list(items)) == [0]
+    for ref in failures:
+        with pytest.raises((ZeroDivisionError, exceptions.ActorDiedError), match="division"):
+            ftray.get(ref)
+    with pytest.raises(exceptions.TaskCancelledError):
+        ftray.get(cancelled)
+    with pytest.raises(exceptions.ActorDiedError):
+        ftray.get(unanswered)
+    assert (1, 99, os.getpid()) not in ran
 
 
 @ftray.remote
