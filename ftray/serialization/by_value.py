@@ -75,6 +75,8 @@ def reduced(parts: Any, thing: Any) -> Any:
             _add_members(thing, arguments[3], *state)
         elif thing.__qualname__ != thing.__name__:
             state[0]["__qualname__"] = thing.__qualname__
+        if vars(thing).get("__slots__") == ():
+            state[0]["__slots__"] = ()  # cloudpickle omits what a base has too.
         for name, value in list(state[0].items()) if "__slots__" in state[0] else ():
             if type(value) is MemberDescriptorType and value.__objclass__ is thing:
                 del state[0][name]  # cloudpickle overlooks a slot with a mangled name.
@@ -218,8 +220,6 @@ def set_class_state(made: type, state: Any) -> None:
     if arrivals is None:
         return
     attributes, slots = state
-    if isinstance(attributes.get("__slots__"), str):  # cloudpickle fails to send on such a copy, which has no slot.
-        attributes = {**attributes, "__slots__": (attributes["__slots__"],)}
     if arrivals and _state.modules is not None:
         there = vars(made)
         attributes = {
@@ -239,14 +239,34 @@ def set_class_state(made: type, state: Any) -> None:
 
 def reduce_with_slots(instance: Any) -> Any:
     """Reduces an instance of a class in `lacking_slots` as the original class would, which may have no `__dict__`."""
+    kind = type(instance)
+    if kind.__dictoffset__ and "__orig_class__" in vars(instance) and not _declares_dict(kind):
+        del vars(instance)["__orig_class__"]  # `Box[int]()` sets it only if the instance has room for it.
     parts = instance.__reduce_ex__(PROTOCOL)
     if type(parts) is not tuple or not 3 <= len(parts) <= 5 or type(parts[2]) is not tuple:
         return parts
-    if _has_own_state_format(type(instance)):
+    if _has_own_state_format(kind):
         return parts
     attributes, slots = parts[2]
     others = {name: value for name, value in (attributes or {}).items() if name not in slots}
     return *parts[:2], (others or None, slots), *parts[3:]
+
+
+def _declares_dict(kind: type) -> bool:
+    """Whether instances have a `__dict__` where the class was defined."""
+    return any("__dict__" in vars(each).get("__slots__", vars(each)) for each in kind.__mro__)
+
+
+def reduce_with_slot_in_tuple(reduce: Callable[[type], Any], kind: Any) -> Any:
+    """Reduces a class whose `__slots__` is one name. cloudpickle fails if the class has no attribute of that name, as
+    with a private slot or in a copy."""
+    with _making:
+        name = kind.__slots__
+        kind.__slots__ = (name,) if isinstance(name, str) else name
+        try:
+            return reduce(kind)
+        finally:
+            kind.__slots__ = name
 
 
 def _has_own_state_format(kind: type) -> bool:

@@ -151,10 +151,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             try:
                 parts = super().reducer_override(obj)
             except Exception:
-                readable = deferred_names.with_text(obj)
-                if readable is None:
+                if isinstance(vars(obj).get("__slots__"), str):
+                    parts = by_value.reduce_with_slot_in_tuple(super().reducer_override, obj)
+                elif (readable := deferred_names.with_text(obj)) is not None:
+                    parts = self._dynamic_function_reduce(readable)
+                else:
                     raise
-                parts = self._dynamic_function_reduce(readable)
             if parts is NotImplemented:  # pickled by name
                 self.modules[module_name_of(obj)] = None
                 return parts

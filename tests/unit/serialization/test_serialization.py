@@ -15,7 +15,7 @@ import textwrap
 import threading
 import types
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 import pytest
@@ -607,6 +607,23 @@ def test_another_process_can_return_instances_of_classes_with_slots() -> None:
         def __init__(self, x: float) -> None:
             self.x = x
 
+    class SinglePrivate:
+        __slots__ = "__x"
+
+        def __init__(self, x: float) -> None:
+            self.__x = x
+
+        x = property(lambda self: self.__x)
+
+    T = TypeVar("T")
+
+    class Base(Generic[T]):
+        __slots__ = ()
+
+    @dataclasses.dataclass(slots=True)
+    class Box(Base[T]):
+        x: T
+
     class Restored(Point):
         __slots__ = ()
 
@@ -628,10 +645,11 @@ def test_another_process_can_return_instances_of_classes_with_slots() -> None:
     from ftray.serialization.codec import deserialize, serialize
     sys.stdout.buffer.write(serialize([kind(1.5) for kind in deserialize(sys.stdin.buffer.read())]).to_bytes())
     """
-    kinds = [Point, Frozen, Child, Private, Single, Restored, OwnPair]
+    kinds = [Point, Frozen, Child, Private, Single, SinglePrivate, Box[float], Restored, OwnPair]
     command = [sys.executable, "-c", textwrap.dedent(code)]
     returned = deserialize(subprocess.check_output(command, input=serialize(kinds).to_bytes(), cwd=ROOT, timeout=30))
-    assert [(type(each), each.x) for each in returned] == [(kind, 1.5) for kind in kinds]
+    assert [(type(each), each.x) for each in returned] == [(type(kind(1.5)), 1.5) for kind in kinds]
+    assert SinglePrivate.__slots__ == "__x"
 
 
 def test_a_class_that_comes_back_stays_as_it_is() -> None:
