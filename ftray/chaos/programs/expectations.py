@@ -10,6 +10,7 @@ only for reads that come after it. The rules restate docs/reference/recovery.md,
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 from ftray.chaos.programs import steps as s
@@ -84,10 +85,15 @@ class Expectations:
         self._events: list[s.Cancel | s.Kill | s.Exit | s.Drop] = []
         """The steps that end work, up to the read that is being evaluated."""
         self._known: dict[str, Expected] = {}
+        self._takes_effect: dict[int, bool] = {}
 
     def of_reads(self) -> dict[int, Expected]:
-        self._events = []
-        self._known = {}
+        """The allowed outcomes of each read. Afterwards, all steps that end work count."""
+        return self._of_reads
+
+    @cached_property
+    def _of_reads(self) -> dict[int, Expected]:
+        self._known.clear()
         expected = {}
         for step in self._program.steps:
             if isinstance(step, s.Cancel | s.Kill | s.Exit) or (
@@ -120,6 +126,11 @@ class Expectations:
 
     def must_take_effect(self, call: s.Call) -> bool:
         """Whether nothing in the whole program can keep a method from running, if its actor lives."""
+        if call.id not in self._takes_effect:
+            self._takes_effect[call.id] = self._must_take_effect(call)
+        return self._takes_effect[call.id]
+
+    def _must_take_effect(self, call: s.Call) -> bool:
         self.of_reads()
         # A dropped generator is cancelled.
         ends = (s.Cancel, s.Drop) if call.kind in ("stream", "dynamic") else (s.Cancel,)
@@ -154,6 +165,7 @@ class Expectations:
         """Whether attempts that do not hang may exceed the timeout."""
         return bool(call.timeout_ms and (self._faults.stalls or self._faults.silences or self._faults.disk_full))
 
+    @cached_property
     def own_kills(self) -> int:
         """The most workers that the program itself kills, by timeouts, cancellations and removals of groups."""
         steps = self._program.steps
@@ -256,7 +268,7 @@ class Expectations:
         if call.timeout_ms:  # it raises nothing else
             budget = self.retries_of(call)
             faults = self._faults
-            spent = call.hangs + faults.total + self.own_kills() * bool(faults.total) + ALWAYS * self.may_time_out(call)
+            spent = call.hangs + faults.total + self.own_kills * bool(faults.total) + ALWAYS * self.may_time_out(call)
             ends = not _exceeds(call.hangs, budget) or bool(faults.total)
             return Expected(
                 ends,
@@ -376,7 +388,7 @@ class Expectations:
         if call.actor and (self._ends(s.Kill, call.actor) or self._is_removed(owner.where.group)):
             errors.append(OWNER_DIED)
         if faults.may_lose_all_copies:
-            moves = faults.worker_kills or self.own_kills() or self.is_durable(call.actor)
+            moves = faults.worker_kills or self.own_kills or self.is_durable(call.actor)
             if moves or not self._is_spared(owner):
                 errors += [OWNER_DIED, LOST, NOT_REBUILT]
         return _may(*errors)

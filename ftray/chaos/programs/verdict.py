@@ -168,7 +168,7 @@ class _Case:
                 limits.append((step.id, self._call_limit(step)))
                 each = self._call_limit(Call(step.id, actor=step.handle)) if step.children else None
                 if each is not None and step.kind == "task_box":  # a successor of its owner submits it again
-                    each += self._expectations.own_kills() + self._restarts(step.actor)
+                    each += self._expectations.own_kills + self._restarts(step.actor)
                     each += self._ends_with_successor(step.actor)
                     each += faults.drains  # A drain may end its first run, and a second later replace its owner.
                     if self._expectations.is_durable(step.actor):  # and so may the actor's next incarnation

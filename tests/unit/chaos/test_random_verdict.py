@@ -239,3 +239,13 @@ def test_the_workload_counts_the_faults_that_overlap_a_program(tmp_path):
     writer.append(LoggedFault(4, FaultKind.RESTART_NODES, 3, 20_000))
     summary = summarize(reader.since(1_000), 21_000, Config(), 0)
     assert summary == FaultSummary(node_deaths=1, silences=1, drains=3, drain_deadline_s=2, stalls=1)
+
+
+def test_the_outcomes_of_a_long_program_are_evaluated_once(monkeypatch):
+    evaluated = []
+    evaluate = Expectations._evaluate
+    monkeypatch.setattr(Expectations, "_evaluate", lambda *args: evaluated.append(args[1]) or evaluate(*args))
+    calls = [Call(step, actor=DURABLE.defines[0]) for step in range(2, 52)]
+    expectations = Expectations(program(DURABLE, *calls, Read(52, tuple(call.defines[0] for call in calls))), NONE)
+    assert all(expectations.must_take_effect(call) for call in calls)
+    assert len(evaluated) == 1 + len(calls)
