@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -116,11 +117,13 @@ class ActorCreator:
     ) -> bytes:
         """Registers an actor and returns its id (an existing one with `get_if_exists`). Not under the lock.
 
-        With `wait` (named actors), waits for the GCS's reply. Raises ValueError if the name is taken.
+        With `wait` (named actors), waits for the arguments and the GCS's reply. Raises ValueError if the name is taken.
         """
         actor_id = creation.task_id
         holds = holds + captured
         self._runtime.check_entry()
+        if wait and deps:  # Unlike the wait for the GCS, this one lends a task's CPU, which the arguments may need.
+            self._objects.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], None)
         if holds and (register.detached or creation.adopted) and self._runtime.escapes is not None:
             self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
         answer = Answer()
