@@ -19,6 +19,7 @@ Rejected: patching functions inside cloudpickle (the replacement would itself be
 
 from __future__ import annotations
 
+import copyreg
 import dis
 import functools
 import sys
@@ -163,11 +164,13 @@ _READS = frozenset(("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"))
 
 def _add_members(kind: type[Enum], values: dict[str, Any], attributes: dict[str, Any], slots: dict[str, Any]) -> None:
     """Adds what cloudpickle omits from an enum: aliases, and attributes set by `__init__` or `__new__`."""
+    slot_names = copyreg._slotnames(kind) if getattr(kind, "__slots__", ()) else ()  # type: ignore[attr-defined]
     for name, member in kind.__members__.items():
         if name not in values:
             values[name] = member.value
             attributes.pop(name, None)
         own = {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
+        own.update((key, getattr(member, key)) for key in slot_names if hasattr(member, key))
         if own and member.name == name:
             slots[name] = own
 

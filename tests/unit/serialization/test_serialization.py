@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import enum
 import functools
 import hashlib
 import logging
@@ -650,6 +651,19 @@ def test_another_process_can_return_instances_of_classes_with_slots() -> None:
     returned = deserialize(subprocess.check_output(command, input=serialize(kinds).to_bytes(), cwd=ROOT, timeout=30))
     assert [(type(each), each.x) for each in returned] == [(type(kind(1.5)), 1.5) for kind in kinds]
     assert SinglePrivate.__slots__ == "__x"
+
+
+def test_the_slots_of_an_enums_members_reach_another_process() -> None:
+    class Unit(enum.Enum):
+        __slots__ = ("grams",)
+        KILOGRAM = 1
+
+        def __init__(self, kilograms: int) -> None:
+            self.grams = 1000 * kilograms
+
+    code = "import sys; from ftray.serialization.codec import deserialize as d; print(d(sys.stdin.buffer.read()).grams)"
+    data = serialize(Unit.KILOGRAM).to_bytes()
+    assert subprocess.check_output([sys.executable, "-c", code], input=data, cwd=ROOT, timeout=30) == b"1000\n"
 
 
 def test_a_class_that_comes_back_stays_as_it_is() -> None:
