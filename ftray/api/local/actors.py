@@ -257,10 +257,7 @@ class LocalActors(ActorSubmitter):
         core = self.core
         while (local_actor := self.alive.get(actor_id)) is not None:
             record = core.gcs.state.actor(actor_id)
-            if record is None:
-                self.alive.pop(actor_id, None)  # a constructor argument failed
-                return
-            if record.state not in WAITING:
+            if record is None or record.state not in WAITING:  # It has no record until its arguments are ready.
                 return
             with core.runtime.lock:
                 if record.leftover is not None:
@@ -402,7 +399,7 @@ class LocalCreator(ActorCreator):
         made = super().create(creation, register, deps, holds, wait)
         if made != creation.task_id:
             actors.alive.pop(creation.task_id, None)
-        elif has_arguments or wait:
+        elif has_arguments or wait:  # The creation of a named actor has waited for them.
             actors.restart(made)
         else:
             local_actor.backlog.postpone(Work(partial(actors.restart, made), deps))

@@ -1,11 +1,14 @@
 """Runs local calls in order: each begins when the earlier generators have ended, and its arguments are ready.
 
-Role: shell. The caller runs those generators to their end, waits for the arguments, and then runs its own call. If that
-takes too long, a thread takes over, so that the caller can go on as it could on a cluster: it may have yet to drop an
-endless generator, or to make the call for which a coroutine waits. The time limit decides only which thread runs the
-calls, never their order.
+Role: shell. The caller runs those generators to their end, waits for the arguments, and then runs its own call. If the
+generators take too long, a thread takes over, so that the caller can go on and drop an endless one, as it could on a
+cluster. While there is such a thread, any argument may be waiting behind it, so that wait has a time limit too. The
+limit decides only which thread runs the calls, never their order.
 
 An actor with one thread has one backlog for all its calls. Any other call has its own.
+
+Rejected: a limit for every wait for an argument (a slow coroutine would move ordinary calls to other threads, where
+SQLite's connections fail, and where their `env_vars` would apply to the driver too).
 """
 
 from __future__ import annotations
@@ -67,11 +70,13 @@ class Backlog:
 
     def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]]) -> bool:
         """Waits for as long as a caller may. Returns whether all are ready, or one has failed."""
-        try:
-            self._core.objects.wait_for_arguments(deps, CALLER_WAIT_S)
-        except GetTimeoutError:
-            return False
-        return True
+        while True:
+            try:
+                self._core.objects.wait_for_arguments(deps, CALLER_WAIT_S)
+                return True
+            except GetTimeoutError:
+                if self._core.backlog_threads:
+                    return False
 
     def postpone(self, work: Work) -> None:
         """Leaves work to the thread."""
@@ -82,6 +87,7 @@ class Backlog:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._work, name="ftray-local-backlog", daemon=True)
                 self._thread.start()
+                self._core.backlog_threads += 1
 
     def _finish_generators(self, deadline: float = math.inf) -> bool:
         """Returns False if the deadline has passed first."""
@@ -99,6 +105,7 @@ class Backlog:
             with self._core.runtime.lock:
                 if not self._waiting:
                     self._thread = None
+                    self._core.backlog_threads -= 1
                     return
                 work = self._waiting.popleft()
             with suppress(BaseException):

@@ -87,6 +87,8 @@ class LocalCore(Core):
         self.runtime.root_context = TaskContext(driver_prefix(self.runtime.job_id, self.runtime.worker_id), b"")
         self.running: list[Place] = []
         """The running tasks."""
+        self.backlog_threads = 0
+        """How many threads have taken over calls from their callers."""
         self._functions: dict[bytes, Any] = {}
 
     @property

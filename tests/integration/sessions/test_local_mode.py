@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -191,15 +192,18 @@ def test_calls_behind_an_endless_generator_return_and_run_in_order_when_it_ends(
 
 @ftray.remote
 class Gate:
-    def __init__(self) -> None:
-        self.is_open = asyncio.Event()
+    def close(self) -> Iterator[None]:
+        while True:
+            yield
 
-    async def open(self) -> None:
-        self.is_open.set()
-
-    async def pass_through(self, value: int) -> int:
-        await self.is_open.wait()
+    def pass_through(self, value: int) -> int:
         return 1 // value
+
+
+@ftray.remote
+class Sleeper:
+    async def sleep(self, duration_s: float) -> None:
+        await asyncio.sleep(duration_s)
 
 
 class Keeper:
@@ -222,24 +226,23 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_a_task_whose_argument_waits_behind_an_endless_generator_lets_the_driver_drop_it() -> None:
-    rows = Rows.remote()
-    refs = rows.repeat.remote()
-    consumer = ftray.remote(lambda value: [value]).remote(rows.clear.remote())
-    del refs
-    assert ftray.get(consumer) == [None]
+def test_a_task_waits_in_the_drivers_thread_for_a_slow_coroutine() -> None:
+    slow = Sleeper.remote().sleep.remote(10 * backlog.CALLER_WAIT_S)
+    assert ftray.get(ftray.remote(lambda _: threading.get_ident()).remote(slow)) == threading.get_ident()
 
 
 @pytest.mark.usefixtures("short_waits")
 @pytest.mark.parametrize(("kind", "threads"), [(Keeper, 1), (Keeper, 2), (AsyncKeeper, 2)])
-def test_calls_whose_arguments_wait_for_the_driver_return_and_run_later(kind: type, threads: int) -> None:
+def test_calls_whose_arguments_wait_behind_an_endless_generator_run_later(kind: type, threads: int) -> None:
     gate = Gate.remote()
+    endless = gate.close.remote()
     one, failed = gate.pass_through.remote(1), gate.pass_through.remote(0)
     keeper = ftray.remote(kind).options(max_concurrency=threads)
     chained = add.remote(add.remote(one, 1), 1)
     items = count.remote(one)
     method = keeper.remote(10).add.remote(one)
-    constructed = keeper.remote(one)
+    constructed = keeper.options(max_restarts=1).remote(one)
+    ftray.kill(constructed, no_restart=False)
     in_order = [constructed.add.remote(10), constructed.add.remote(100)]
     failures = [add.remote(failed), keeper.remote().add.remote(failed), keeper.remote(failed).add.remote(0)]
     ftray.cancel(cancelled := add.remote(one, 99))
@@ -247,7 +250,7 @@ def test_calls_whose_arguments_wait_for_the_driver_return_and_run_later(kind: ty
     unanswered = killed.add.remote(0)
     ftray.kill(killed)
 
-    gate.open.remote()
+    del endless
     assert ftray.get([chained, method, *in_order, items.completed()]) == [3, 11, 11, 111, None]
     assert ftray.get(list(items)) == [0]
     for ref in failures:
