@@ -155,7 +155,7 @@ class Execution:
         arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
         objects.waste.user_function = user_function
         deferred = DeferredCalls(runtime, state, receiver, objects)
-        self.callers = CrashedCallers(runtime, receiver, objects)
+        self.callers = CrashedCallers(runtime, state, receiver, objects)
         migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime,

@@ -17,6 +17,7 @@ from ftray.serialization.reference_scan import references_in
 from ftray.wire.messages import IN_STORE, INLINE, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.state import WorkerState
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.state import Runtime
@@ -27,8 +28,9 @@ CLOSED_MAX = 1_000
 class CrashedCallers:
     """Implements `Callers`."""
 
-    def __init__(self, runtime: Runtime, receiver: TaskReceiver, objects: ObjectAccess) -> None:
+    def __init__(self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, objects: ObjectAccess) -> None:
         self._runtime = runtime
+        self._state = state
         self._receiver = receiver
         self._objects = objects
         self._closed: deque[bytes] = deque(maxlen=CLOSED_MAX)
@@ -49,7 +51,18 @@ class CrashedCallers:
                 self._runtime.tick_soon()
                 has_called = True
         entries = self._runtime.entries.items() if has_called else ()
-        return [x for x, entry in entries if entry.owner is not None and entry.registration in (COVERED, REGISTERING)]
+        unsure = [x for x, entry in entries if entry.owner is not None and entry.registration in (COVERED, REGISTERING)]
+        held = self._held_by_owner()
+        return [x for x in unsure if x not in held]
+
+    def _held_by_owner(self) -> set[bytes]:
+        """The running task's arguments that its submitter owns. They need no other cover, and their owner would take a
+        registration for a use that it cannot roll back (`lineage/uses.py`)."""
+        running, link = self._state.running, self._state.link
+        if running is None or link is None or link.closed:
+            return set()
+        covered = self._runtime.table.covered_by((running.task_id, running.attempt))
+        return {x for x, entry in covered.items() if entry.owner == link.peer.worker_id}
 
 
 def _is_from(link: Link, worker_id: bytes, generation: int) -> bool:

@@ -81,6 +81,8 @@ class WorkerState:
         self.payload = b""
         """The payload of the running task, if that has reference arguments."""
         self.running: PushTask | None = None
+        self.link: Link | None = None
+        """The channel from the owner of the running task, or of the last one."""
         self.started: dict[bytes, float] = {}
         """The running tasks and calls, and their start by `perf_counter`."""
         self.cancelled: set[bytes] = set()

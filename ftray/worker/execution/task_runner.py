@@ -56,13 +56,12 @@ class TaskRunner:
         self._before_user_code = before_user_code
         self._calls: dict[bytes, int] = {}
         """Functions with `max_calls` -> how often they have run here."""
-        self._link: Link | None = None
 
     def current(self) -> tuple[Link, PushTask]:
         """The running task, and the link to its owner. Only that task may call this."""
-        assert self._link is not None
+        assert self._state.link is not None
         assert self._state.running is not None
-        return self._link, self._state.running
+        return self._state.link, self._state.running
 
     @contextmanager
     def untimed(self) -> Iterator[None]:
@@ -81,8 +80,8 @@ class TaskRunner:
         state = self._state
         observer = self._runtime.observer
         task_id = message.task_id
+        state.link = link
         state.running = message
-        self._link = link
         if state.dead_owners and link.peer.worker_id in state.dead_owners:
             state.running = None
             return

@@ -635,3 +635,31 @@ def test_a_reader_that_waits_for_a_slice_gets_its_replacement(cluster, reader):
     if reader != "owner":
         assert get(origin.remote(pieces[3] if reader == "task" else [pieces[3]])) == 1
     assert {number for number, _ in get(pieces)} == {1}
+
+
+@simulated(nodes=0)
+def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluster):
+    def worker_id():
+        return ftray.get_runtime_context().get_worker_id()
+
+    @ftray.remote(**SPOT)
+    def call_and_lend():
+        return ftray.get(ftray.remote(**STABLE)(worker_id).remote()), ftray.put("for a successor")
+
+    @ftray.remote(**STABLE)
+    def read_slowly(pieces):
+        number, _ = ftray.get(pieces[0])
+        time.sleep(10)
+        return number
+
+    node = start(cluster)
+    first, second = deal.remote()
+    called, lent = get(call_and_lend.remote())
+    time.sleep(5)  # Virtual time, in which the worker's lease is returned.
+    result = read_slowly.remote([first])
+    wait_until(lambda: get_core().objects.uses.tasks[first.task_id().binary()].is_lent, LIMIT_S, "the piece is read")
+    assert get_core().submitter.tasks_at(bytes.fromhex(called))
+    lose(cluster, node, second)
+    assert get(lent) == "for a successor"
+    time.sleep(1)  # Virtual time, in which the roll call ends.
+    assert get([origin.options(**STABLE).remote(second), result]) == [1, 1]
