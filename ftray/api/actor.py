@@ -546,6 +546,7 @@ def _new_handle(
         else:
             core.runtime.table.add_borrowed(object_id, owner, owner_endpoint).local += 1
             core.runtime.table.register(object_id)
+        core.runtime.tick_soon()  # Only a tick notices that an idle process has dropped the handle.
         core.runtime.flush()
     return ActorHandle(ObjectRef(object_id, core.objects), facts)
 

@@ -254,6 +254,9 @@ class ActorMethod(Method[P, R]):
         if method.needs_key and not self._idempotency_key and (context.is_repeated or not method.was_checked):
             method.was_checked = True
             warn_if_repeated(core, context, method.calls.actor_id, method.info.own_name)
+        follow = None
+        if core.on_actor_call is not None and not method.facts.read_only:
+            follow = core.on_actor_call(core, method.calls.actor_id, handle._ftray_facts, method.name)
         data, deps, holds, kept = pack(core, args, kwargs, method.info.name) if args or kwargs else NOTHING
         count = method.num_returns
         task_id = method.calls.latest_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -280,8 +283,9 @@ class ActorMethod(Method[P, R]):
             if earlier := core.runtime.outbox.results_of_earlier_run(task, data):
                 return earlier
         core.actors.submit(method.calls, task, data)
-        if core.on_actor_call is not None and not method.facts.read_only:
-            core.on_actor_call(core, method.calls.actor_id, handle._ftray_facts, task)
+        if follow is not None:
+            with core.runtime.lock:
+                follow(task)
         if kept:
             kept.clear()
         if count == 1:

@@ -116,7 +116,7 @@ class Core:
         runtime.hooks = self
         self.execution: Execution | None = None
         self.checkpoints: CheckpointHooks | None = None
-        self.on_actor_call: Callable[..., None] | None = None
+        self.on_actor_call: Callable[..., Callable[[Any], None] | None] | None = None
         """The hook for actor calls that may write. It is set once a checkpointed task or its subtask has run here."""
         self.shows_progress = False
         """Whether `get` and `wait` show progress bars by default."""

@@ -5,7 +5,8 @@ Role: shell; the functions block, and are not called under the lock.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -27,13 +28,16 @@ from ftray.worker.core import Core, get_core
 ACTORS_MAX = 10_000
 """The most actors whose descriptions a worker remembers."""
 
+Follow = Callable[[TaskRecord], None]
 
-def on_actor_call(core: Core, actor_id: bytes, facts: HandleFacts, task: TaskRecord) -> None:
-    """Adds the actor to the running task's footprint. The method is not declared read-only."""
+
+def on_actor_call(core: Core, actor_id: bytes, facts: HandleFacts, method: str) -> Follow | None:
+    """Adds the actor to the running task's footprint before a call of a method that is not declared read-only. This may
+    block and be interrupted. Returns what is to be given the call once it is submitted, under the lock."""
     tracer = checkpoints_of(core).tracer
     trace = tracer.current()
-    if trace is None or task.method == "__ftray_ready__":
-        return
+    if trace is None or method == "__ftray_ready__":
+        return None
     if (actor := tracer.actors.get(actor_id)) is None:
         if len(tracer.actors) >= ACTORS_MAX:
             tracer.actors.clear()
@@ -43,7 +47,8 @@ def on_actor_call(core: Core, actor_id: bytes, facts: HandleFacts, task: TaskRec
             trace.actor_ids.add(actor_id)
             trace.add(Footprint(actors=(actor,)))
         if actor.durable and not trace.is_private(actor):
-            trace.follow(task, lambda: True)
+            return partial(trace.follow, may_write=lambda: True)
+    return None
 
 
 def _describe(core: Core, actor_id: bytes, facts: HandleFacts) -> Actor:

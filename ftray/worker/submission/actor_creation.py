@@ -223,7 +223,13 @@ class ActorCreator:
     def _wait_for_registration(self, creation: ActorCreation, register: RegisterActor, answer: Answer) -> bytes:
         """Waits for the GCS's reply about a named actor. Not under the lock."""
         actor_id = creation.task_id
-        self._gcs.wait(answer, f"the creation of actor {register.name!r}")
+        try:
+            self._gcs.wait(answer, f"the creation of actor {register.name!r}")
+        except BaseException:  # An interrupted caller gets no handle, so its count is released here.
+            with self._runtime.lock:
+                self._runtime.table.remove_local(actor_id + INDEX0)
+                self._runtime.flush()
+            raise
         result = answer.message
         if result is not None and not result.code:
             return actor_id if not result.value else bytes(result.value)

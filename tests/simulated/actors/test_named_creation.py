@@ -1,11 +1,16 @@
-"""The creation of a named actor waits for the constructor's arguments, as `get` would."""
+"""Creating and finding named actors holds no CPU and no handle for longer than needed."""
 
 from __future__ import annotations
 
+import time
+
 import pytest
+from support.aimed_faults import Partition
+from support.processes import wait_until
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
+from ftray.exceptions import TaskCancelledError
 
 
 @ftray.remote
@@ -33,3 +38,32 @@ def test_a_task_lends_its_cpu_while_it_waits_for_the_arguments(cluster):
     assert ftray.get(create_and_read.remote(2), timeout=TIMEOUT_S) == 0.5
     with pytest.raises(ZeroDivisionError):
         ftray.get(create_and_read.remote(0), timeout=TIMEOUT_S)
+
+
+@simulated(nodes=1, cpus=1)
+def test_a_handle_that_a_task_has_found_and_never_called_is_released(cluster):
+    keeper = Keeper.options(name="keeper").remote(1)
+    ftray.get(keeper.read.remote())
+    assert ftray.get(ftray.remote(lambda: bool(ftray.get_actor("keeper"))).remote())
+    del keeper
+    wait_until(lambda: not ftray.list_named_actors(), 5, "the actor ends")
+
+
+@simulated(nodes=1, cpus=1, driver_on_head=False)
+def test_a_cancelled_creation_leaves_no_actor(cluster):
+    @ftray.remote
+    def create_twice():
+        Keeper.options(name="first").remote(1)  # This exports the class.
+        time.sleep(2)
+        Keeper.options(name="second").remote(1)
+
+    ref = create_twice.remote()
+    time.sleep(1)  # Virtual time, in which the task starts.
+    partition = Partition(cluster, cluster.nodes, cluster.world.cluster.heads)
+    partition.begin()
+    time.sleep(2)
+    ftray.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        ftray.get(ref)
+    time.sleep(0.5)
+    partition.heal()

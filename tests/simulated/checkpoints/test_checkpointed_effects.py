@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 
 import pytest
+from support.aimed_faults import Partition
 from support.simulated.backups import KillsLeader, simulated_backups  # noqa: F401
 from support.simulated.checkpoints import note, ran, restart, warnings_logged
 from support.simulation import simulated
 
 import ftray
 from ftray.admin.backup import back_up, restore
+from ftray.exceptions import TaskCancelledError
 
 pytestmark = pytest.mark.heavy
 
@@ -171,3 +173,23 @@ def test_the_summary_names_the_calls_of_an_ordinary_actor(cluster, tmp_path):
         "ftray reused 3 of 3 checkpointed results",
         "  load: 2 skipped tasks had called the actor 'totals', and these calls were not repeated",
     ]
+
+
+@simulated(nodes=1, driver_on_head=False)
+def test_a_task_that_is_cancelled_while_it_looks_up_an_actor_leaves_no_reference(cluster):
+    @ftray.remote(checkpoint=True)
+    def add_later(handle):
+        time.sleep(2)
+        handle.add.remote("row")
+
+    restart(cluster)
+    ref = add_later.remote(Totals.options(num_cpus=0).remote())
+    time.sleep(1)  # Virtual time, in which the task starts.
+    partition = Partition(cluster, cluster.nodes, cluster.world.cluster.heads)
+    partition.begin()
+    time.sleep(2)
+    ftray.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        ftray.get(ref)
+    time.sleep(0.5)
+    partition.heal()
