@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
-from support.aimed_faults import Partition
 from support.processes import wait_until
+from support.simulated.silent_heads import cancel_once_cut_off, cut_off_from_heads
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
-from ftray.exceptions import TaskCancelledError
 
 
 @ftray.remote
@@ -54,16 +51,15 @@ def test_a_cancelled_creation_leaves_no_actor(cluster):
     @ftray.remote
     def create_twice():
         Keeper.options(name="first").remote(1)  # This exports the class.
-        time.sleep(2)
+        cut_off_from_heads()
         Keeper.options(name="second").remote(1)
 
-    ref = create_twice.remote()
-    time.sleep(1)  # Virtual time, in which the task starts.
-    partition = Partition(cluster, cluster.nodes, cluster.world.cluster.heads)
-    partition.begin()
-    time.sleep(2)
-    ftray.cancel(ref)
-    with pytest.raises(TaskCancelledError):
-        ftray.get(ref)
-    time.sleep(0.5)
-    partition.heal()
+    cancel_once_cut_off(cluster, create_twice.remote)
+
+
+@simulated(nodes=1, cpus=1)
+def test_the_creation_does_not_wait_for_a_reference_inside_a_list(cluster):
+    pending = invert.options(resources={"absent": 1}).remote(2)
+    keeper = Keeper.options(name="keeper").remote([pending])
+    assert ftray.get(keeper.read.remote(), timeout=TIMEOUT_S) == [pending]
+    ftray.cancel(pending)

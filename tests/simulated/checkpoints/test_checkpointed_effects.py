@@ -5,14 +5,13 @@ from __future__ import annotations
 import time
 
 import pytest
-from support.aimed_faults import Partition
 from support.simulated.backups import KillsLeader, simulated_backups  # noqa: F401
 from support.simulated.checkpoints import note, ran, restart, warnings_logged
+from support.simulated.silent_heads import cancel_once_cut_off, cut_off_from_heads
 from support.simulation import simulated
 
 import ftray
 from ftray.admin.backup import back_up, restore
-from ftray.exceptions import TaskCancelledError
 
 pytestmark = pytest.mark.heavy
 
@@ -178,18 +177,11 @@ def test_the_summary_names_the_calls_of_an_ordinary_actor(cluster, tmp_path):
 @simulated(nodes=1, driver_on_head=False)
 def test_a_task_that_is_cancelled_while_it_looks_up_an_actor_leaves_no_reference(cluster):
     @ftray.remote(checkpoint=True)
-    def add_later(handle):
-        time.sleep(2)
+    def add_row(handle):
+        cut_off_from_heads()
         handle.add.remote("row")
 
     restart(cluster)
-    ref = add_later.remote(Totals.options(num_cpus=0).remote())
-    time.sleep(1)  # Virtual time, in which the task starts.
-    partition = Partition(cluster, cluster.nodes, cluster.world.cluster.heads)
-    partition.begin()
-    time.sleep(2)
-    ftray.cancel(ref)
-    with pytest.raises(TaskCancelledError):
-        ftray.get(ref)
-    time.sleep(0.5)
-    partition.heal()
+    totals = Totals.options(num_cpus=0).remote()
+    ftray.get(totals.read.remote())
+    cancel_once_cut_off(cluster, lambda: add_row.remote(totals))

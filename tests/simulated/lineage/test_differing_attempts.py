@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from support.aimed_faults import isolation_of
+from support.aimed_faults import Messages, isolation_of
 from support.processes import wait_until
 from support.simulation import QUICK_DEATHS, simulated
 
@@ -649,17 +649,19 @@ def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluste
     @ftray.remote(**STABLE)
     def read_slowly(pieces):
         number, _ = ftray.get(pieces[0])
-        time.sleep(10)
+        time.sleep(10)  # The work, in virtual time, during which the roll call arrives.
         return number
 
     node = start(cluster)
+    stable = cluster.nodes[0]
     first, second = deal.remote()
     called, lent = get(call_and_lend.remote())
-    time.sleep(5)  # Virtual time, in which the worker's lease is returned.
+    wait_until(lambda: not stable.node.raylet.leases.by_id, LIMIT_S, "the called worker is idle")
     result = read_slowly.remote([first])
     wait_until(lambda: get_core().objects.uses.tasks[first.task_id().binary()].is_lent, LIMIT_S, "the piece is read")
     assert get_core().submitter.tasks_at(bytes.fromhex(called))
+    roll_call = Messages().before("send", "RollCallAnswer", on=stable)
     lose(cluster, node, second)
+    roll_call.wait()
     assert get(lent) == "for a successor"
-    time.sleep(1)  # Virtual time, in which the roll call ends.
     assert get([origin.options(**STABLE).remote(second), result]) == [1, 1]
