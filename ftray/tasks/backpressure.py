@@ -7,6 +7,7 @@ Work is held only if all of this is true:
 - Its own pipeline has a real part in that. So other pipelines pass.
 - Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
 - Waiting can save a spill. It cannot if this and all started work lead to one task whose inputs exceed the budget.
+  Once results that no task can read yet fill the stores, a running producer does not make its consumer fed.
 - Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
 A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
@@ -39,8 +40,10 @@ from ftray.tasks.states import QUEUED, THROTTLED
 from ftray.tasks.stored_results import StoredResult, StoredResults
 from ftray.tasks.table import TaskTable
 
+SPILL_SHARE: Final = 0.8
+"""By default, a store begins to spill when it is this full."""
 SHARE: Final = 0.6
-"""Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""
+"""The gap to `SPILL_SHARE` is for results that are not counted, and those that are being freed."""
 SOURCE_SHARE: Final = 0.45
 """A source goes on until the request to pause has reached it."""
 MINOR_SHARE: Final = 0.1
@@ -82,6 +85,7 @@ class Backpressure:
         self._rerouted: dict[TaskRecord, None] = {}
         """Throttled tasks whose results have got new waiters."""
         self._incomplete: dict[bytes, StoredResult] = {}
+        self._incomplete_bytes = 0
         self._bytes = 0
         self._bytes_on: Counter[bytes] = Counter()
         self._now_ms = 0.0
@@ -147,12 +151,14 @@ class Backpressure:
         """A task that takes this result lacks other arguments, or is throttled."""
         if self.is_active and object_id not in self._incomplete and object_id in self.stored.by_id:
             result = self._incomplete[object_id] = self.stored.by_id[object_id]
+            self._incomplete_bytes += result.size_bytes
             self._bytes += result.size_bytes
             self._bytes_on[result.node_id] += result.size_bytes
 
     def on_read(self, object_id: bytes, is_dropped: bool) -> None:
         """The program has dropped a result, or has passed it to a task."""
         if (result := self._incomplete.pop(object_id, None)) is not None:
+            self._incomplete_bytes -= result.size_bytes
             self._bytes -= result.size_bytes
             self._bytes_on[result.node_id] -= result.size_bytes
         result = self.stored.by_id.get(object_id)
@@ -185,7 +191,7 @@ class Backpressure:
         for pipeline in list(self._pipelines.values()):
             self._forget_unread(pipeline)
         self._incomplete.clear()
-        self._bytes = 0
+        self._incomplete_bytes = self._bytes = 0
         self._bytes_on.clear()
         self.consumers.latest.clear()
 
@@ -259,7 +265,7 @@ class Backpressure:
         if producer is not None and self._is_needed_first(pipeline, producer):
             return False
         is_quick = producer is None or _is_quick(producer, producer.function.output_bytes)
-        if is_quick and pipeline.producers:
+        if is_quick and pipeline.producers and not self._spills_anyway:
             return True
         if pipeline.consumer.program_reads:
             is_long = producer is not None and producer.function.mean_us > 1000 * self.stall_after_ms
@@ -275,15 +281,25 @@ class Backpressure:
                 return True
         return False
 
+    @property
+    def _spills_anyway(self) -> bool:
+        """Whether results that no task can read yet fill the stores, as in a shuffle of several stages. The end of a
+        running producer frees none of them, so waiting for it would only leave all other CPUs idle."""
+        return self._incomplete_bytes > SPILL_SHARE * self.stored.capacity_bytes
+
     def _is_needed_first(self, pipeline: Pipeline, producer: TaskRecord) -> bool:
         """Whether the pipeline must exceed its budget in any order, and frees no space before this producer has run.
         That is so in the first half of a shuffle with too few blocks for a barrier."""
         gatherer = self.consumers.gatherer_of(producer)
         budget_bytes = SHARE * self.stored.capacity_bytes
-        if gatherer is None or len(gatherer.deps) * producer.function.output_bytes <= budget_bytes:
+        if gatherer is None or self._peak_bytes(gatherer, producer.function.output_bytes) <= budget_bytes:
             return False
         started = chain(pipeline.readers, pipeline.producers)
         return all(self.consumers.gatherer_of(task) is gatherer and not self._frees_space(task) for task in started)
+
+    def _peak_bytes(self, gatherer: TaskRecord, input_bytes: int) -> int:
+        """How much must be stored before a task can start, if each of its inputs has this size."""
+        return max(len(gatherer.deps) * input_bytes, self._incomplete_bytes + gatherer.deps_left * input_bytes)
 
     def _frees_space(self, task: TaskRecord) -> bool:
         return task in self.inputs and 2 * task.function.output_bytes < self.inputs[task].size_bytes

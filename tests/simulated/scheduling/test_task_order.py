@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import pairwise
 
 import pytest
 from support.processes import wait_for_file, wait_until
@@ -410,3 +411,31 @@ def test_both_nodes_work_on_a_small_shuffle_that_fills_their_stores(cluster):
     ranges = zip(*[cut.remote(make.remote()) for _ in range(side)])
     assert get([first.remote(*pieces) for pieces in ranges]) == [0] * side
     assert time.monotonic() - began < 2 * side * step_s  # One node alone would sleep so long.
+
+
+@simulated(nodes=0, driver_cpus=4, store_bytes=12_000_000)
+def test_a_shuffle_of_two_stages_that_exceeds_the_store_does_not_run_one_task_at_a_time(cluster):
+    side = 6
+    step_s = 0.001
+    starts = []
+
+    @ftray.remote(num_returns=side + 1, max_retries=0)
+    def cut(*pieces):
+        started = time.monotonic()
+        time.sleep(step_s)
+        return *[bytes(1_000_000 // side)] * side, started
+
+    def stage(arguments):
+        """Runs `cut` for each list of arguments. Returns the pieces of each range, for each group of `side` calls."""
+        outputs = [cut.remote(*pieces) for pieces in arguments]
+        starts.extend(output.pop() for output in outputs)
+        return [[*zip(*outputs[start : start + side])] for start in range(0, len(outputs), side)]
+
+    get([started_at.remote() for _ in range(40)])
+    groups = stage([()] * side * side)
+    groups = stage([pieces for of_range in zip(*groups) for pieces in of_range])
+    refs = [first.remote(*pieces) for group in groups for pieces in group]
+    del groups
+    assert get(refs) == [0] * side * side
+    overlapping = sum(later - earlier < step_s for earlier, later in pairwise(sorted(get(starts))))
+    assert overlapping >= len(starts) // 4
