@@ -242,14 +242,15 @@ class RemoteFunction(Runs[F]):
             task.slices = self._slices
         if core.runtime.outbox is not None and (earlier := core.runtime.outbox.results_of_earlier_run(task, data)):
             return earlier
+        first_id = task_id + INDEX0
         if submit is None:
-            core.submitter.submit(task, data)
+            core.submitter.submit(task, data, first_id)
         else:
             submit(task, data)
         if kept:
             kept.clear()
         if count == 1:
-            return ObjectRef(task_id + INDEX0, core.objects)
+            return ObjectRef(first_id, core.objects)
         if count == 0:
             return None
         if count < 0:

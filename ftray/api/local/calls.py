@@ -42,7 +42,7 @@ class LocalSubmitter(TaskSubmitter):
 
     core: LocalCore
 
-    def submit(self, task: TaskRecord, payload: bytes) -> None:
+    def submit(self, task: TaskRecord, payload: bytes, first_id: bytes = b"") -> None:
         core = self.core
         here = Place(core, task.cls.resources)
         find = partial(core.function, task.function.function_id)

@@ -53,7 +53,7 @@ class ClientSubmitter(TaskSubmitter):
         super().__init__(*collaborators)
         self._slots: dict[object, int] = {}
 
-    def submit(self, task: TaskRecord, payload: bytes) -> None:
+    def submit(self, task: TaskRecord, payload: bytes, first_id: bytes = b"") -> None:
         runtime = self._runtime
         check_size(runtime, len(payload))
         runtime.proxy.wait_for_room()

@@ -129,8 +129,11 @@ class TaskSubmitter:
 
     # --- submission --------------------------------------------------------------------------------------------------
 
-    def submit(self, task: TaskRecord, payload: bytes) -> None:
-        """Adds the returns (one local reference each) and sends or queues the task. Not under the lock."""
+    def submit(self, task: TaskRecord, payload: bytes, first_id: bytes = b"") -> None:
+        """Adds the returns (one local reference each) and sends or queues the task. Not under the lock.
+
+        `first_id` is the caller's copy of the first return's id, if it has one. Sharing it saves 64 bytes per task.
+        """
         runtime = self._runtime
         if runtime.observer is not None:
             runtime.observer.on_task_submitted(task)
@@ -152,7 +155,7 @@ class TaskSubmitter:
             if runtime.closed:
                 runtime.check_open()
             if task.num_returns == 1:
-                entries[task_id + INDEX0] = Entry(None, "", 1)
+                entries[first_id or task_id + INDEX0] = Entry(None, "", 1)
             elif task.num_returns < 0:
                 self._streams.open(task)
             else:

@@ -273,10 +273,10 @@ def test_a_planted_scan_is_caught() -> None:
     core = get_core()
     original = core.submitter.submit
 
-    def scanning(task: Any, payload: bytes) -> None:
+    def scanning(*arguments: Any) -> None:
         for entry in list(core.runtime.entries.values())[:2_000]:
             _look(entry)
-        original(task, payload)
+        original(*arguments)
 
     core.submitter.submit = scanning  # type: ignore[method-assign]
     try:
