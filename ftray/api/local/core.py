@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextvars
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from ftray.api.local.control import LocalControl
@@ -154,10 +153,6 @@ class LocalObjects(ObjectAccess):
     def wait_ready(self, refs: Sequence[Any], timeout_s: float | None, stops_at_error: bool = True) -> Entry | None:
         self.streams.drive([ref._id for ref in refs])
         return super().wait_ready(refs, timeout_s, stops_at_error)
-
-    def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]], timeout_s: float | None = None) -> Entry | None:
-        """`wait_ready` for the dependencies of a call."""
-        return self.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], timeout_s) if deps else None
 
     def wait(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> tuple[list[Any], list[Any]]:
         ids = [ref._id for ref in refs]

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from pickle import loads
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ftray import system
@@ -334,6 +335,10 @@ class ObjectAccess(StoreClient):
         return object_id
 
     # --- get ---------------------------------------------------------------------------------------------------------
+
+    def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]], timeout_s: float | None = None) -> Entry | None:
+        """`wait_ready` for the dependencies of a call."""
+        return self.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], timeout_s) if deps else None
 
     def wait_ready(self, refs: Sequence[Any], timeout_s: float | None, stops_at_error: bool = True) -> Entry | None:
         """Blocks until all are ready. If it `stops_at_error`, it returns a failed entry as soon as there is one.

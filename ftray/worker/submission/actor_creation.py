@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -122,8 +121,8 @@ class ActorCreator:
         actor_id = creation.task_id
         holds = holds + captured
         self._runtime.check_entry()
-        if wait and deps:  # Unlike the wait for the GCS, this one lends a task's CPU, which the arguments may need.
-            self._objects.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], None)
+        if wait:  # Unlike the wait for the GCS, this one lends a task's CPU, which the arguments may need.
+            self._objects.wait_for_arguments(deps)
         if holds and (register.detached or creation.adopted) and self._runtime.escapes is not None:
             self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
         answer = Answer()
