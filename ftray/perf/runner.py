@@ -47,7 +47,8 @@ def turns(row: Row) -> Iterator[Turn]:
     """The children of a row, in the order in which they run.
 
     If each sample has its own child, the order of the systems is reversed in every other repeat. Otherwise each system
-    has one child, and ftray has a second one after the others, for half of its samples.
+    has one child, and ftray has a second one after the others, for half of its samples. Another commit of ftray has
+    two children as well, because the first samples of a child may be slower.
     """
     repeats = {system.label: min(row.repeats, system.repeats_max or row.repeats) for system in row.systems}
     if row.fresh:
@@ -55,13 +56,15 @@ def turns(row: Row) -> Iterator[Turn]:
             systems = reversed(row.systems) if repeat % 2 else iter(row.systems)
             yield from (Turn(system, repeat, 1) for system in systems if repeat < repeats[system.label])
         return
-    first, *others = row.systems
-    later = repeats[first.label] // 2 if others and first.label == OURS else 0
-    earlier = repeats[first.label] - later
-    yield Turn(first, 0, earlier)
-    yield from (Turn(system, 0, repeats[system.label]) for system in others)
-    if later:
-        yield Turn(first, earlier, later)
+    second_turns = []
+    for system in row.systems:
+        is_split = len(row.systems) > 1 and system.label in (OURS, OTHER)
+        later = repeats[system.label] // 2 if is_split else 0
+        earlier = repeats[system.label] - later
+        yield Turn(system, 0, earlier)
+        if later:
+            second_turns.append(Turn(system, earlier, later))
+    yield from reversed(second_turns)
 
 
 def environment_of(row: Row, system: System) -> str:

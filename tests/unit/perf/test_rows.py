@@ -114,6 +114,10 @@ def test_systems_take_turns() -> None:
     assert [f"{name}{repeat}" for name, repeat, _ in order(row)] == fresh
     assert order(replace(row, fresh=False)) == [("ftray", 0, 2), ("ray", 0, 2), ("dask", 0, 3), ("ftray", 2, 1)]
     assert order(replace(row, fresh=False, systems=[FTRAY])) == [("ftray", 0, 3)]
+    commits = replace(row, fresh=False, systems=[FTRAY, replace(FTRAY, name=OTHER)])
+    assert [(turn.system.label, turn.samples) for turn in turns(commits)] == [
+        ("ftray", 2), (OTHER, 2), (OTHER, 1), ("ftray", 1)
+    ]  # fmt: skip
 
 
 def test_a_small_scale_has_the_same_losses_in_a_shorter_time() -> None:
