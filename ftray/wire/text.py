@@ -5,10 +5,9 @@ Role: pure.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_CONTROL = r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]"
 
 
 def visible(text: str, chars_max: int = 0) -> str:
@@ -22,7 +21,9 @@ def visible(text: str, chars_max: int = 0) -> str:
 
 def plain(text: str) -> str:
     """Escapes what would control a terminal; newlines and tabs stay."""
-    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
+    import re  # `init` imports this module before it starts the node.
+
+    return re.sub(_CONTROL, lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
 
 
 def colours_wanted(environment: Mapping[str, str]) -> bool | None:

@@ -19,8 +19,9 @@ node does.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from math import inf
+
+from msgspec import Struct, field
 
 from ftray.gcs.state.commands import GroupInfeasible
 from ftray.gcs.state.effects import Effect, Submit, ToNode
@@ -37,8 +38,7 @@ PREEMPT_AFTER_MS = 8_000.0
 PARTIAL_CLAIM_MS = 10_000.0
 
 
-@dataclass(slots=True, eq=False)
-class _Damaged:
+class _Damaged(Struct, eq=False):
     record: GroupRecord
     since_ms: float = inf
     claim: dict[int, bytes] = field(default_factory=dict)
@@ -51,8 +51,7 @@ class _Damaged:
     claimed_nodes: set[bytes] = field(default_factory=set)
 
 
-@dataclass(slots=True, eq=False)
-class _Eviction:
+class _Eviction(Struct, eq=False):
     victim: Victim
     beneficiary: bytes
     announcement: GroupInfeasible

@@ -12,8 +12,9 @@ from __future__ import annotations
 import contextlib
 import os
 from bisect import insort
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from ftray.wire.node_queries import Ranges
@@ -24,8 +25,7 @@ TOTAL_BYTES_MAX = 1 << 30
 READ_BYTES_MAX = 512 << 10
 
 
-@dataclass(slots=True)
-class _Segment:
+class _Segment(Struct):
     start: int
     end: int
 

@@ -10,8 +10,9 @@ make room first.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from math import inf
+
+from msgspec import Struct
 
 from ftray.wire.metrics import DROPPED, RUNTIME_COUNTERS, Descriptor, Labels, SampleBudget, Series
 
@@ -25,8 +26,7 @@ _Row = tuple[Descriptor, Labels, list[str], str]
 """The values are text, because JSON has no infinity or NaN. The last field is a gauge's process."""
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(Struct):
     series: Series
     changed_ms: float = 0.0
     expires_ms: float = inf
