@@ -6,7 +6,7 @@ a future when all have it.
 Rules:
 - The references are held until the end, so that no object is freed in transit.
 - An object that a node cannot fetch is located or reconstructed, as for a local read.
-- A node that dies is skipped; the others are still awaited.
+- A node that dies is skipped; the others are still awaited. The end of the session fails the future.
 
 Rejected: a task per node that takes them as arguments (it needs a worker each, which would also unpickle them).
 """
@@ -58,6 +58,10 @@ class Prefetch:
         object_ids = list(self._refs)  # Another thread clears them if one has failed.
         if not object_ids:
             self._finish(None)
+            return
+        with self._runtime.lock:
+            self._runtime.check_open()
+            self._raylet.dependents[self._end] = None
         for object_id in object_ids:
             self._objects.when_ready(object_id, partial(self._advance, object_id))
 
@@ -139,6 +143,7 @@ class Prefetch:
     def _end(self, outcome: BaseException | ObjectRef[Any] | None) -> None:
         """Finishes with success (None), this error, or the error of this reference."""
         self._missing.clear()
+        self._raylet.dependents.pop(self._end, None)
         self._objects.callbacks.submit(partial(self._finish, outcome))
 
     def _finish(self, outcome: BaseException | ObjectRef[Any] | None) -> None:

@@ -54,6 +54,8 @@ class RayletClient:
         self._pending: PendingRequests[Any, bytes] = PendingRequests()
         self._failure: BaseException | None = None
         """Why the pending requests were answered with None."""
+        self.dependents: dict[Callable[[BaseException], None], None] = {}
+        """What to call when the session ends, for work that has steps without a request."""
         self.log_sink = log_sink
         self.trace_sink = trace_sink
         self.router = router = Router[()]("its raylet")
@@ -182,5 +184,7 @@ class RayletClient:
         """Fails all outstanding requests, under the lock."""
         self._failure = error
         self._pending.fail(None, None, b"")
+        for on_ended in list(self.dependents):
+            on_ended(error)
         if self.registered.message is None and self.registered.error is None:
             self.registered.fail(error)

@@ -12,6 +12,7 @@ from support.simulation import TIMEOUT_S, simulated
 import ftray
 from ftray.exceptions import LocalRayletDiedError
 from ftray.sim.cluster.scenario import Fault
+from ftray.util import prefetch
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -117,3 +118,14 @@ def test_a_read_that_was_between_two_fetches_raises_instead_of_waiting(cluster, 
     get_core().objects.wait_for_recovery({ref.binary(): "the fetch failed"}, timeout_s=1.0, tries=1, patient=True)
     with pytest.raises(LocalRayletDiedError):
         ftray.get(ref)
+
+
+@simulated(driver_on_head=False)
+def test_a_prefetch_that_has_yet_to_ask_the_node_fails(cluster):
+    ref = Actor.remote().run.remote(bytes, LARGE)
+    ftray.wait([ref], fetch_local=False)
+    future = prefetch(ref)  # Its request leaves in the reactor's next iteration.
+    core = get_core()
+    with core.runtime.lock:  # One poll may find both the object's arrival and the loss.
+        core.runtime.reactor.drop(core.raylet.link, "its process has ended")
+    assert isinstance(future.exception(TIMEOUT_S), LocalRayletDiedError)
