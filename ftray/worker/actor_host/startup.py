@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
+from ftray.exceptions import ActorDiedError, ObjectLostError
 from ftray.serialization.errors import remote_traceback
 from ftray.store.scoreboard import Scoreboard
 from ftray.store.start_marks import begin_marks
@@ -118,6 +119,7 @@ class ActorStartup:
         token = actor_id, incarnation = state.actor_id, state.incarnation
         variable = current_task.set(task_context(*token, f"{spec.class_name}.__init__", actor_id))
         text = b""
+        is_own_error = True
         mode: ActorMode | None = None
         try:
             check = partial(self._libraries.check, spec.args, *spec.inline)
@@ -144,6 +146,8 @@ class ActorStartup:
             return
         except BaseException as error:
             text = remote_traceback(error).encode("utf-8", "replace")
+            # A creator that drops the handle releases the arguments too, and the constructor may then miss them.
+            is_own_error = not isinstance(error, ObjectLostError | ActorDiedError)
             BaseException.with_traceback(error, None)
         finally:
             current_task.reset(variable)
@@ -162,7 +166,7 @@ class ActorStartup:
             runtime.flush()
         if mode is None:
             state.exit_reason = "the actor could not start" if spec.durable else "the actor's constructor raised"
-            if not runtime.detached and runtime.config.report_unread_errors:
+            if is_own_error and not runtime.detached and runtime.config.report_unread_errors:
                 self._tell_creator(spec, text.decode())
         elif runtime.observer is not None:
             runtime.observer.on_actor_started(spec, lambda: state.actor and state.actor.instance)

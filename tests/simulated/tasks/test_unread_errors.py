@@ -164,3 +164,17 @@ def test_a_constructors_error_is_reported_whenever_the_handle_is_dropped(cluster
         del actor
         ftray.put(0)  # Any call releases the dropped handle.
     assert reported.take() == sorted(path.name for path in tmp_path.glob("*.__init__")) != []
+
+
+@simulated(seeds=range(3))
+def test_a_dropped_actor_that_misses_its_released_argument_is_not_reported(cluster):
+    @ftray.remote
+    class Model:
+        def __init__(self, weights):
+            self.size = len(weights)
+
+    reported = Reported()
+    for number in range(10):
+        Model.options(name=f"model {number}").remote(ftray.put(bytes(300_000)))
+    ftray.put(0)  # Any call releases the dropped handle.
+    assert reported.take() == []
