@@ -155,6 +155,7 @@ class Consumers:
         return None if reader is None else self.of_reader(reader)
 
     def of_reader(self, reader: TaskRecord) -> Consumer:
+        """If no task takes the last stage's results yet, they are expected to go where its earlier ones went."""
         for _ in range(STAGES_MAX):
             stores_nothing = reader.function.mean_us >= 0 and not reader.function.output_bytes
             if reader.actor is not None or stores_nothing or (following := self._next_stage(reader)) is None:
@@ -162,6 +163,9 @@ class Consumers:
             reader = following
         if reader.actor is not None:
             return Consumer(actor=reader.actor)
+        usual = self.latest.get(origin_of(reader))
+        if usual is not None and not any(entry.waiters for entry in self._results(reader)):
+            return usual
         return Consumer(function=reader.function.function_id)
 
     def gatherer_of(self, task: TaskRecord) -> TaskRecord | None:

@@ -130,6 +130,11 @@ def generator_before_an_actor():
     return [reader.first.remote(ref) for ref in blocks.remote()], list(range(COUNT))
 
 
+def generator_and_stage_before_an_actor():
+    reader = Reader.remote()
+    return [reader.first.remote(copy.remote(ref)) for ref in blocks.remote()], list(range(COUNT))
+
+
 def actor_source():
     camera = Camera.remote()
     get(camera.ping.remote())
@@ -172,6 +177,7 @@ def three_owners():
 PROGRAMS = {
     "generator source": generator_source,
     "generator before an actor": generator_before_an_actor,
+    "generator and stage before an actor": generator_and_stage_before_an_actor,
     "actor source": actor_source,
     "slow submission": slow_submission,
     "wait loop": wait_loop,
