@@ -29,7 +29,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ftray.exceptions import FtrayError, TaskCancelledError
+from ftray.exceptions import FtrayError, ObjectLostError, TaskCancelledError
 from ftray.ids import TASK_ID_BYTES, attempt_of, object_id_of, short
 from ftray.lineage import effects as e
 from ftray.lineage.comparison import Digests, pack_digests
@@ -80,8 +80,8 @@ class Reconstruction:
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
         """Each unfinished task's values that moved before they were reported, with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
-        self._stays_trimmed: set[bytes] = set()
-        """The trimmed containers that could not be made again."""
+        self._stays_trimmed: dict[bytes, object] = {}
+        """The trimmed containers that could not be made again, with the errors."""
         self.references = self._references = LineageReferences(self.lineage, table, self._on_revived)
         self.uses = Uses(self._entries, self.lineage)
         self.on_pending: Callable[[bytes, bool], None] = lambda object_id, is_withdrawn: None
@@ -175,8 +175,13 @@ class Reconstruction:
         if not task.rerun:
             self._end_first_run(task, now_ms, yielded, digests)
         elif (run := self.run_of(task)) is not None:
-            self._end_rerun(run, error)
+            self._end_rerun(run, None if error is None else self._cause_of(task, error))
         self._apply_early_moves(task.task_id)
+
+    def _cause_of(self, rerun: TaskRecord, error: object) -> object:
+        """The error of a failed rerun. One that has missed a trimmed slice cannot know why that was not made again."""
+        causes = map(self._stays_trimmed.get, rerun.pinned_ids)
+        return next((cause for cause in causes if isinstance(cause, ObjectLostError)), error)
 
     def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded, digests: Digests | None) -> None:
         repeatable = not task.cancelled and (task.actor is None or task.actor.durable is None)
@@ -335,7 +340,7 @@ class Reconstruction:
             self.moved.discard(object_id)
             self.stranded.pop(object_id, None)
             self._missing.pop(object_id, None)
-            self._stays_trimmed.discard(object_id)
+            self._stays_trimmed.pop(object_id, None)
             self._errors_if_lost.pop(object_id, None)
             for lost_node, loss in list(self._references.losses.items()):
                 loss.objects.discard(object_id)
@@ -473,7 +478,7 @@ class Reconstruction:
             self._fail(object_id, error)
             return
         if self._missing[object_id].why == SLICE_TRIMMED:
-            self._stays_trimmed.add(object_id)
+            self._stays_trimmed[object_id] = error
         self._restore(object_id)
 
     def on_refused(self, object_id: bytes, error: object) -> None:
@@ -624,6 +629,15 @@ class Reconstruction:
         for found in plan:
             self.effects.append(e.Resubmit(self._references.begin(found, provisional)))
         self._references.retain_results([found.task_id for found in plan])
+        for container_id in dict.fromkeys(x for found in plan for x in found.needs if x in self._references.trimmed):
+            self._hold_inputs_of(container_id)
+
+    def _hold_inputs_of(self, container_id: bytes) -> None:
+        """A rerun may find that a container lacks its slice, and only then does the container's task run again. An
+        input of that task which was freed meanwhile would spend a second retry on the same loss."""
+        if self.lineage.producer(container_id) is not None:
+            plan = self.lineage.plan(container_id, self._entries.__contains__)
+            self._references.hold_while_rerunning([x for found in plan for x in found.needs if x in self._entries])
 
     def _reconstruct_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
         """Starts to reconstruct an object whose node may be alive. False if its readers have to wait for that node."""

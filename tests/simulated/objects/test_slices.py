@@ -10,7 +10,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.exceptions import ObjectLostError
+from ftray.exceptions import ObjectLostError, ObjectReconstructionFailedMaxAttemptsExceededError
 from ftray.serialization.codec import deserialize
 from ftray.serialization.pointers import is_pointer
 from ftray.worker.core import get_core
@@ -20,6 +20,7 @@ pytestmark = pytest.mark.heavy
 PIECE = 30_000
 COUNT = 10
 SPOT = {"resources": {"spot": 0.01}}
+MAKER = {"resources": {"maker": 0.1}, "max_retries": 1}
 
 
 def piece(maker, index, size=PIECE):
@@ -287,6 +288,43 @@ def test_a_lost_result_is_made_again_from_trimmed_pieces(cluster, tmp_path, reru
         assert first + get(results[1]) == b"".join(piece(0, index) for index in range(1, COUNT))
     assert get(kept) == piece(0, 0)
     assert len(list(tmp_path.iterdir())) == 2
+
+
+@simulated(nodes=0)
+def test_an_input_spends_one_retry_for_a_freed_and_a_trimmed_container(cluster):
+    source = ftray.remote(**MAKER)(lambda: bytes(200_000)).remote()
+    make = ftray.remote(num_returns=COUNT, **MAKER)(lambda data, maker: cut.__wrapped__(maker))
+    maker = cluster.add_node(2, resources={"maker": 1})
+    spot = cluster.add_node(1, resources={"spot": 1})
+    freed, (kept, *trimmed) = make.remote(source, 0), make.remote(source, 1)
+    result = join.options(**SPOT).remote(*freed[:4], *trimmed[:4])
+    del source, freed, trimmed
+    ftray.wait([result], fetch_local=False)
+    wait_for_trim(cluster, maker)
+    cluster.kill_node(spot)
+    cluster.add_node(1, resources={"spot": 1})
+    pieces = [piece(0, index) for index in range(4)] + [piece(1, index) for index in range(1, 5)]
+    assert get(result) == b"".join(pieces)
+    assert get(kept) == piece(1, 0)
+
+
+@simulated(nodes=0)
+def test_a_trimmed_container_that_cannot_be_made_again_gives_the_reason(cluster):
+    maker = cluster.add_node(2, resources={"maker": 1})
+    spot = cluster.add_node(1, resources={"spot": 1})
+    source = ftray.remote(**MAKER)(lambda: bytes(200_000)).remote()
+    make = ftray.remote(num_returns=COUNT, **MAKER)(lambda data: cut.__wrapped__(0))
+    kept, *trimmed = make.remote(source)
+    results = [join.options(**SPOT, max_retries=1).remote(source), join.options(**SPOT).remote(*trimmed[:4])]
+    del source, trimmed
+    ftray.wait(results, num_returns=2, fetch_local=False)
+    wait_for_trim(cluster, maker)
+    cluster.kill_node(spot)
+    cluster.add_node(1, resources={"spot": 1})
+    assert get(results[0]) == bytes(200_000)  # The source spends its retry, and is freed again.
+    with pytest.raises(ObjectReconstructionFailedMaxAttemptsExceededError):
+        get(results[1])
+    assert get(kept) == piece(0, 0)
 
 
 @simulated(nodes=2, stable=True)
