@@ -161,6 +161,15 @@ class Uses:
         """The tasks for which a worker asks for a value: those that it runs with the reference in their arguments."""
         return [x for x in running if object_id[:TASK_ID_BYTES] in self._input_tasks(x.original or x)]
 
+    def is_reader(self, task_id: bytes, object_id: bytes) -> bool:
+        """Whether a task in the graph has the reference in its arguments, also if none of its attempts is running."""
+        tracked = self.tasks.get(task_id)
+        if tracked is None:
+            return False
+        if tracked.input_tasks is None:
+            tracked.input_tasks = frozenset(x[:TASK_ID_BYTES] for x in tracked.inputs)
+        return object_id[:TASK_ID_BYTES] in tracked.input_tasks
+
     def on_lent(self, object_id: bytes, readers: Iterable[TaskRecord]) -> None:
         """A worker gets a value for these tasks."""
         for task in readers:

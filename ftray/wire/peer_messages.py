@@ -57,6 +57,8 @@ class ResolveObjects(Message, tag=14):
     """A borrower requests the values. Each is answered by an `ObjectResolved` when it is ready."""
 
     object_ids: tuple[bytes, ...]
+    task_id: bytes = b""
+    """The task that asks, if known. Its reply takes another link, and may overtake this message."""
 
 
 class ObjectResolved(Message, tag=15):

@@ -56,6 +56,7 @@ from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
 
@@ -478,7 +479,7 @@ class ObjectAccess(StoreClient):
             link = peers.link_to(owner, entries[ids[0]].owner_endpoint)
             if link is not None:
                 self.resolving[owner].update(ids)
-                link.send(ResolveObjects(ids))
+                link.send(ResolveObjects(ids, _running_task_id()))
                 continue
             for object_id in ids:  # its owner is dead
                 self.request(object_id, entries[object_id])
@@ -492,7 +493,7 @@ class ObjectAccess(StoreClient):
             asked.add(object_id)
             line = self._peers.link_to(owner, entry.owner_endpoint)
             if line is not None:
-                line.send(ResolveObjects((object_id,)))
+                line.send(ResolveObjects((object_id,), _running_task_id()))
                 return
             why = self.fail_objects_of(owner, entry.owner_endpoint)
             if entry.state is PENDING:
@@ -1000,3 +1001,8 @@ def _load_new_layout(data: bytes, on_ref: Callable[..., Any] | None) -> Any:
     value = deserialize(view, on_ref)
     note_array(view, value)
     return value
+
+
+def _running_task_id() -> bytes:
+    context = current_task.get()
+    return b"" if context is None else context.task_id

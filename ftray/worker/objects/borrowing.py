@@ -149,7 +149,11 @@ class Borrowing:
                 link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
             else:
                 self._recover_if_unseen(object_id)
-                self._answer(link, bool(self._readers_at(link, object_id)), object_id, entry)
+                is_kept = link.peer.worker_id in (entry.borrowers or ())
+                is_for_task = bool(self._readers_at(link, object_id)) or (
+                    not is_kept and self._objects.uses.is_reader(message.task_id, object_id)
+                )
+                self._answer(link, is_for_task, object_id, entry)
 
     def _readers_at(self, link: Link, object_id: bytes) -> list[TaskRecord]:
         """This owner's tasks for which a peer asks for an object, if the uses of that object matter."""

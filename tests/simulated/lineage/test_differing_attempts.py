@@ -13,7 +13,7 @@ import ftray
 from ftray import system
 from ftray.exceptions import AttemptsDifferError
 from ftray.util.state import list_cluster_events
-from ftray.wire.messages import CancelTask
+from ftray.wire.messages import CancelTask, ResolveObjects
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -664,4 +664,30 @@ def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluste
     lose(cluster, node, second)
     roll_call.wait()
     assert get(lent) == "for a successor"
+    assert get([origin.options(**STABLE).remote(second), result]) == [1, 1]
+
+
+@simulated(nodes=0)
+def test_a_request_that_its_tasks_reply_has_overtaken_does_not_make_the_value_seen(cluster):
+    @ftray.remote(**STABLE)
+    def read(pieces):
+        return ftray.get(pieces[0])[0]
+
+    def ask_again(object_id, task_id, owner, endpoint):
+        """Sends the reader's request as it would arrive after a delay."""
+        core = get_core()
+        with core.runtime.lock:
+            core.peers.link_to(owner, endpoint).send(ResolveObjects((object_id,), task_id))
+            core.runtime.flush()
+
+    node = start(cluster)
+    first, second = deal.remote()
+    result = read.remote([first])
+    ftray.wait([result])
+    runtime = get_core().runtime
+    answered = Messages().before("receive", "ObjectResolved")
+    names = first.binary(), result.task_id().binary(), runtime.worker_id, runtime.endpoint
+    get(ftray.remote(**STABLE)(ask_again).remote(*names))
+    answered.wait()
+    lose(cluster, node, second)
     assert get([origin.options(**STABLE).remote(second), result]) == [1, 1]
