@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from ftray import system
@@ -46,10 +46,13 @@ def cpu_seconds(pid: int, waited_for: bool = True) -> float:
     return sum(map(int, fields[11 : 15 if waited_for else 13])) / TICKS_PER_S
 
 
-def _shared_bytes(pid: int) -> int:
-    """The part of `process_bytes` that is charged to other processes which have the same pages."""
+def _shared_bytes(pid: int, size_bytes: int) -> int:
+    """The part of a process's size that is charged to other processes which have the same pages. That is all of it if
+    the process has ended since `process_bytes` gave the size."""
     rows = (line.split() for line in (system.read_kernel_file(f"/proc/{pid}/smaps_rollup") or "").splitlines()[1:])
     kib = {row[0]: int(row[1]) for row in rows if len(row) == 3}
+    if not kib.get("Anonymous:") and not process_bytes(pid):
+        return size_bytes
     return max(0, kib.get("Anonymous:", 0) - kib.get("Pss_Anon:", kib.get("Pss:", 0))) << 10
 
 
@@ -87,6 +90,9 @@ class ProcessTrees:
         for worker in [worker for worker in (*self._members, *self._shared) if worker not in workers]:
             self._members.pop(worker, None)
             self._shared.pop(worker, None)
+        for members in self._members.values():  # A library server's child may be found before it is known as a worker.
+            for pid in [pid for pid in members if pid in workers]:
+                del members[pid]
         load = system.read_kernel_file("/proc/loadavg")
         if not load or (last_pid := load.split()[-1]) == self._last_pid != "0":  # Some sandboxes always show 0.
             return
@@ -129,23 +135,24 @@ class ProcessTrees:
         total = sum(sizes.values())
         if total < SHARED_BYTES_MIN:
             return own + total
-        return max(own + total - self._shared_among((worker, *sizes)), own, *sizes.values())
+        return max(own + total - self._shared_among({worker: own, **sizes}), own, *sizes.values())
 
     def share_of(self, worker: int) -> int:
         """A worker's memory as in `size_of`, except that pages that it shares with a library server or other workers
         are divided among them."""
         sizes = {pid: size for pid in (worker, *self._members.get(worker, ())) if (size := process_bytes(pid))}
-        return max(0, sum(sizes.values()) - self._shared_among(tuple(sizes))) if worker in sizes else 0
+        return max(0, sum(sizes.values()) - self._shared_among(sizes)) if worker in sizes else 0
 
     def forget_shares(self) -> None:
         self._shared.clear()
 
-    def _shared_among(self, pids: tuple[int, ...]) -> int:
+    def _shared_among(self, sizes: Mapping[int, int]) -> int:
+        pids = tuple(sizes)
         worker = pids[0]
         shared = self._shared.get(worker)
         now_s = system.monotonic()
         if shared is None or shared.pids != pids or shared.until_s <= now_s:
-            size = sum(map(_shared_bytes, pids))
+            size = sum(map(_shared_bytes, pids, sizes.values()))
             kept_s = max(SHARED_KEPT_S, SHARED_COST * (system.monotonic() - now_s))
             shared = self._shared[worker] = _Shared(pids, size, now_s + kept_s)
         return shared.size_bytes

@@ -12,6 +12,7 @@ import pytest
 from support.processes import wait_until
 
 import ftray
+from ftray import system
 from ftray.chaos.workloads.clients import UnknownOutcomeError
 from ftray.chaos.workloads.durable import call_through_relay
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
@@ -56,6 +57,38 @@ def test_pages_that_forked_subprocesses_share_count_once() -> None:
         trees = ProcessTrees()
         trees.refresh({child.pid})
         assert 60 << 20 < trees.size_of(child.pid) < 100 << 20
+
+
+@pytest.fixture
+def forked():
+    """A process of 60 MiB and its forked child: the trees that know them, and their pids."""
+    code = "import os; block = b'x' * (60 << 20); os.fork() or os.write(1, b'%d\\n' % os.getpid()); os.read(0, 1)"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        child = int(parent.stdout.readline())
+        trees = ProcessTrees()
+        trees.refresh({parent.pid})
+        assert trees.subprocesses(parent.pid) == (child,)
+        yield trees, parent.pid, child
+
+
+def test_a_subprocess_that_ends_between_two_readings_does_not_count_the_shared_pages_again(forked, monkeypatch) -> None:
+    trees, parent, child = forked
+    read = system.read_kernel_file
+
+    def read_after_the_childs_end(path):
+        if path.endswith("smaps_rollup"):
+            os.kill(child, signal.SIGKILL)
+            wait_until(lambda: not process_bytes(child), 10, "the child ends")
+        return read(path)
+
+    monkeypatch.setattr(system, "read_kernel_file", read_after_the_childs_end)
+    assert 60 << 20 < trees.share_of(parent) < 100 << 20
+
+
+def test_a_subprocess_that_turns_out_to_be_a_worker_counts_once(forked) -> None:
+    trees, parent, child = forked
+    trees.refresh({parent, child})
+    assert 60 << 20 < trees.share_of(parent) + trees.share_of(child) < 85 << 20
 
 
 @pytest.mark.usefixtures("session")
