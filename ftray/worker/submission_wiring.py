@@ -186,6 +186,7 @@ class Submission:
         self.failures = failures = WorkerFailures(
             runtime,
             raylet,
+            peers,
             dispatcher,
             retries,
             tasks,

@@ -8,7 +8,7 @@ link starts by resending possibly lost messages (`ownership/outbox.py`) and all 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -208,6 +208,12 @@ class Peers:
         channel = self.link_to(worker_id, endpoint)
         if channel is not None:
             channel.send(message)
+
+    def decline(self, worker_id: bytes, endpoint: str, results: Iterable[tuple[bytes, int, int]]) -> None:
+        """Tells a worker that the replies with these results (task, attempt, index) will not be read. Otherwise it, or
+        its successor, would hold the references in them forever."""
+        for result in results:
+            self.send(worker_id, endpoint, m.ReturnsHeld(*result, declined=True))
 
     def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
         self.send(worker_id, endpoint, m.RecallTasks(task_ids))

@@ -42,7 +42,6 @@ from ftray.wire.messages import (
     encode,
 )
 from ftray.wire.metrics import RECONSTRUCTIONS
-from ftray.wire.peer_messages import ReturnsHeld
 from ftray.wire.reactor import Link
 from ftray.wire.task_messages import AttemptReport
 from ftray.wire.task_reports import site_of
@@ -525,7 +524,7 @@ class ActorSubmitter:
             if link is not None:
                 link.tag = None
                 if calls.durable is not None:  # it is replaced while its old process may still live
-                    self._decline(calls.awaited_results(), *former)
+                    self._peers.decline(*former, calls.awaited_results())
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
             calls.unread = []
@@ -566,14 +565,6 @@ class ActorSubmitter:
         if (record := self._exits.pop(actor_id, None)) is not None and not self._runtime.closed:
             self._on_record(record, actor_id, may_wait=False)
             self._runtime.flush()
-
-    def _decline(self, results: list[tuple[bytes, int, int]], worker_id: bytes, endpoint: str) -> None:
-        """Tells a worker that these replies will not be read. Otherwise it, or its successor, would hold the references
-        in them forever."""
-        line = self._peers.link_to(worker_id, endpoint) if results else None
-        if line is not None:
-            for result in results:
-                line.send(ReturnsHeld(*result, declined=True))
 
     def _on_unknown(self, calls: ActorCalls) -> None:
         """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator
@@ -622,7 +613,7 @@ class ActorSubmitter:
         if isinstance(calls, ActorCalls):
             calls.ran = ""
             unread, calls.unread = calls.unread, []
-            self._decline(unread, calls.worker_id, calls.endpoint)
+            self._peers.decline(calls.worker_id, calls.endpoint, unread)
             self._tasks.history.on_calls_survived(calls.actor_id)
             self._fail_unanswered(calls, survived=True)
 

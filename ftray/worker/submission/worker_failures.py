@@ -18,6 +18,7 @@ from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.retries import Retries
 from ftray.wire.messages import GetDeathCause, KillWorker
+from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
@@ -38,6 +39,7 @@ class WorkerFailures:
         self,
         runtime: Runtime,
         raylet: RayletClient,
+        peers: Peers,
         dispatcher: TaskDispatcher,
         retries: Retries,
         tasks: TaskManager,
@@ -52,6 +54,7 @@ class WorkerFailures:
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
+        self._peers = peers
         self._dispatcher = dispatcher
         self._retries = retries
         self._tasks = tasks
@@ -117,6 +120,8 @@ class WorkerFailures:
         # If only the channel broke, the worker must not keep running tasks that are about to be retried.
         self._raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}", not lease.node_lost))
         self._attempts.forced.pop(lease.lease_id, None)
+        if lease.node_id != self._runtime.node_id:
+            self._decline_replies(lease, attempts)
         tasks: list[TaskRecord] = []
         running: TaskRecord | None = None
         for index, attempt in enumerate(attempts):
@@ -153,6 +158,13 @@ class WorkerFailures:
         self._raylet.request(ask, on_cause)
         self._submitter.dispatch()
         self._runtime.flush()
+
+    def _decline_replies(self, lease: Lease, attempts: list[TaskRecord]) -> None:
+        """The network may have lost replies whose references the worker has since passed to a successor. The items of a
+        generator are left out, because those that have arrived may still need their sender's hold."""
+        whole = [attempt for attempt in attempts if not self._tasks.yields(attempt)]
+        results = [(x.task_id, x.attempt, index) for x in whole for index in range(x.num_returns)]
+        self._peers.decline(lease.worker_id, lease.endpoint, results)
 
     def _retry(
         self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str, loss: Loss

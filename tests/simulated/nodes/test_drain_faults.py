@@ -310,3 +310,29 @@ def test_cancelled_calls_do_not_follow_an_actor_that_moves(cluster, tmp_path, de
         with pytest.raises(ftray.exceptions.TaskCancelledError):
             ftray.get(ref)
     assert (tmp_path / "runs").read_text() == "rr"
+
+
+@simulated(nodes=0, seeds=range(2), driver_on_head=False)
+def test_a_successor_releases_the_references_in_a_reply_that_the_network_has_lost(cluster, tmp_path):
+    a = cluster.add_node(resources={"a": 9})
+    partition = isolation_of(cluster, cluster.world.cluster.home)
+
+    @ftray.remote(**A)
+    def put_one():
+        (tmp_path / "started").touch()
+        wait_for_file(tmp_path / "go", TIMEOUT_S)
+        return [ftray.put("kept")]
+
+    result = put_one.remote()
+    wait_for_file(tmp_path / "started", TIMEOUT_S)
+    cluster.begin_drain(a, deadline_s=3.0)
+    partition.begin()
+    (tmp_path / "go").touch()
+    cluster.wait_for_exit(a)
+    partition.heal()
+    cluster.add_node(resources={"a": 9})
+    assert ftray.get(ftray.get(result)) == ["kept"]
+    del result
+    ftray.put(0)  # Any call releases the dropped reference.
+    cores = cluster.world.cluster.cores
+    wait_until(lambda: not any(core.runtime.entries for _, core in cores()), TIMEOUT_S, "all references are released")
