@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.exceptions import ActorDiedError, ObjectLostError
+from ftray.exceptions import ActorDiedError, ObjectFreedError
+from ftray.gcs.state.commands import OUT_OF_SCOPE
 from ftray.serialization.errors import remote_traceback
 from ftray.store.scoreboard import Scoreboard
 from ftray.store.start_marks import begin_marks
@@ -146,8 +147,7 @@ class ActorStartup:
             return
         except BaseException as error:
             text = remote_traceback(error).encode("utf-8", "replace")
-            # A creator that drops the handle releases the arguments too, and the constructor may then miss them.
-            is_own_error = not isinstance(error, ObjectLostError | ActorDiedError)
+            is_own_error = not _follows_a_release(error)
             BaseException.with_traceback(error, None)
         finally:
             current_task.reset(variable)
@@ -180,6 +180,11 @@ class ActorStartup:
             self._peers.ask(channel, ConstructorFailed(spec.task_id, spec.class_name, traceback), answer.give)
             self._runtime.flush()
         block(self._runtime.reactor, answer.waiter, CREATOR_WAIT_S)
+
+
+def _follows_a_release(error: BaseException) -> bool:
+    """A creator that drops the handle releases the arguments too, and the constructor may then miss them."""
+    return isinstance(error, ObjectFreedError) or (isinstance(error, ActorDiedError) and OUT_OF_SCOPE in error.reason)
 
 
 def _shut_down(state: WorkerState) -> None:

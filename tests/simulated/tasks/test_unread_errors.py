@@ -13,7 +13,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray import system
-from ftray.exceptions import FtrayError
+from ftray.exceptions import FtrayError, OwnerDiedError
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.worker.core import get_core
 
@@ -178,3 +178,18 @@ def test_a_dropped_actor_that_misses_its_released_argument_is_not_reported(clust
         Model.options(name=f"model {number}").remote(ftray.put(bytes(300_000)))
     ftray.put(0)  # Any call releases the dropped handle.
     assert reported.take() == []
+
+
+@simulated(seeds=range(3))
+def test_a_dropped_actor_whose_constructor_meets_a_lost_object_is_reported(cluster, tmp_path):
+    @ftray.remote
+    class Model:
+        def __init__(self, number):
+            (tmp_path / str(number)).touch()
+            raise OwnerDiedError("0" * 40, "its owner has crashed")
+
+    reported = Reported()
+    for number in range(4):
+        Model.options(name=f"model {number}").remote(number)
+    ftray.put(0)  # Any call releases the dropped handle.
+    assert reported.take() == ["Model.__init__" for _ in tmp_path.iterdir()] != []
