@@ -180,6 +180,9 @@ class Reconstruction:
 
     def _cause_of(self, rerun: TaskRecord, error: object) -> object:
         """The error of a failed rerun. One that has missed a trimmed slice cannot know why that was not made again."""
+        text = error.decode(errors="replace") if isinstance(error, bytes) else str(error)
+        if SLICE_TRIMMED not in text:
+            return error
         causes = map(self._stays_trimmed.get, rerun.pinned_ids)
         return next((cause for cause in causes if isinstance(cause, ObjectLostError)), error)
 

@@ -10,7 +10,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.exceptions import ObjectLostError, ObjectReconstructionFailedMaxAttemptsExceededError
+from ftray.exceptions import FtrayError, ObjectLostError, ObjectReconstructionFailedMaxAttemptsExceededError
 from ftray.serialization.codec import deserialize
 from ftray.serialization.pointers import is_pointer
 from ftray.worker.core import get_core
@@ -374,3 +374,32 @@ def test_tasks_behind_a_barrier_become_ready_in_several_turns(cluster):
     core.objects.when_ready(last.binary(), lambda: waiting.append(core.submitter.table.waiting))
     assert ftray.get(refs) == [99 + number for number in range(60)]
     assert waiting == [40]
+
+
+@simulated(nodes=0)
+def test_a_rerun_keeps_its_own_error_beside_a_container_that_stays_trimmed(cluster):
+    def first_only(data):
+        if ftray.get_runtime_context().get_attempt_number():
+            raise OSError("the second run fails")
+        return data * 10
+
+    maker = cluster.add_node(2, resources={"maker": 1})
+    spot = cluster.add_node(1, resources={"spot": 1})
+    other = cluster.add_node(1, resources={"other": 1})
+    source = ftray.remote(**MAKER)(lambda: bytes(200_000)).remote()
+    make = ftray.remote(num_returns=COUNT, **MAKER)(lambda data: cut.__wrapped__(0))
+    kept, *trimmed = make.remote(source)
+    results = [join.options(**SPOT, max_retries=1).remote(source), join.options(**SPOT).remote(*trimmed[:4])]
+    fragile = ftray.remote(resources={"other": 0.1})(first_only).remote(kept)
+    del source, trimmed
+    ftray.wait([*results, fragile], num_returns=3, fetch_local=False)
+    wait_for_trim(cluster, maker)
+    cluster.kill_node(spot)
+    cluster.add_node(1, resources={"spot": 1})
+    get(results[0])  # The source spends its retry, and is freed again.
+    with pytest.raises(ObjectReconstructionFailedMaxAttemptsExceededError):
+        get(results[1])
+    cluster.kill_node(other)
+    cluster.add_node(1, resources={"other": 1})
+    with pytest.raises(FtrayError, match="the second run fails"):
+        get(fragile)
