@@ -40,10 +40,9 @@ from ftray.tasks.states import QUEUED, THROTTLED
 from ftray.tasks.stored_results import StoredResult, StoredResults
 from ftray.tasks.table import TaskTable
 
-SPILL_SHARE: Final = 0.8
-"""By default, a store begins to spill when it is this full."""
 SHARE: Final = 0.6
-"""The gap to `SPILL_SHARE` is for results that are not counted, and those that are being freed."""
+"""The gap to the default of `spill_threshold_percent` is for results that are not counted, and those that are being
+freed."""
 SOURCE_SHARE: Final = 0.45
 """A source goes on until the request to pause has reached it."""
 MINOR_SHARE: Final = 0.1
@@ -69,7 +68,9 @@ class Backpressure:
         self.stored = StoredResults()
         self.consumers = Consumers(entries)
         self.is_active = False
-        self.stall_after_ms = Config().stall_after_ms
+        defaults = Config()
+        self.stall_after_ms = defaults.stall_after_ms
+        self.spill_threshold_percent = defaults.spill_threshold_percent
         self.on_due: Callable[[], None] = lambda: None
         """Asks the shell to call `release` soon."""
         self.sources = SourcePauses(self.consumers, self._saturated_pipeline, self._on_source_paused, self._on_changed)
@@ -285,7 +286,7 @@ class Backpressure:
     def _spills_anyway(self) -> bool:
         """Whether results that no task can read yet fill the stores, as in a shuffle of several stages. The end of a
         running producer frees none of them, so waiting for it would only leave all other CPUs idle."""
-        return self._incomplete_bytes > SPILL_SHARE * self.stored.capacity_bytes
+        return 100 * self._incomplete_bytes > self.spill_threshold_percent * self.stored.capacity_bytes
 
     def _is_needed_first(self, pipeline: Pipeline, producer: TaskRecord) -> bool:
         """Whether the pipeline must exceed its budget in any order, and frees no space before this producer has run.

@@ -125,6 +125,7 @@ class TaskSubmitter:
         dispatcher.tick_us = config.recall_after_ms * 1000.0
         self._policy.throttles = bool(config.throttle_producers)
         self._backpressure.stall_after_ms = config.stall_after_ms
+        self._backpressure.spill_threshold_percent = config.spill_threshold_percent
         self.order.enabled = bool(config.reorder_tasks)
 
     # --- submission --------------------------------------------------------------------------------------------------

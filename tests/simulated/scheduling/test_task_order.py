@@ -229,6 +229,24 @@ def test_a_barrier_gets_its_arguments_without_waiting_for_a_slow_reader(cluster)
     get(read)
 
 
+@pytest.mark.parametrize("destination", ["program", "actor", "task"])
+@small_store
+def test_results_with_a_new_destination_do_not_wait_for_the_former_one(cluster, destination):
+    slow, fast = Reader.remote(), Reader.remote()
+    backlog = [slow.first.remote(copy.remote(ref), 0.5) for ref in loads()]
+    ftray.wait(backlog, num_returns=2)
+    started = time.monotonic()
+    for number in range(8):
+        result = copy.remote(load.remote(number))
+        wait_until(throttled, 60, "producers are held")
+        if destination == "program":
+            assert get(result)[0] == number
+        else:
+            assert get(fast.first.remote(result, 0) if destination == "actor" else first.remote(result)) == number
+    assert time.monotonic() - started < 0.5
+    assert get(backlog) == list(range(COUNT))
+
+
 @small_store
 def test_slow_producers_use_all_cpus_although_their_results_fill_the_store(cluster):
     @ftray.remote
