@@ -132,8 +132,8 @@ class TaskReplies:
         else:
             task = self._dispatcher.done(lease, message.task_id, message.work_us, refills=False)
             self._dispatcher.prefer(lease)
-            if len(lease.inflight) > 1:
-                # Such replies come one by one, so every spin would succeed, and take a processor from the workers.
+            if message.store_bytes and len(lease.inflight) > 1:
+                # Stored results come one by one, so every spin would succeed, and take a processor from the workers.
                 self._runtime.reactor.busy_poller.skip_next()
         if task is not None and (task.original is not None or self._watched):
             task = self._on_returned(lease, task, message)
