@@ -74,6 +74,12 @@ class TrackedTask(Struct, eq=False, gc=False):
     is_recorded: bool = False
     """The owner's records may tell a successor that the task is unseen."""
 
+    def tasks_of(self, inputs: tuple[bytes, ...]) -> frozenset[bytes]:
+        """Fills `input_tasks` on the first call."""
+        if self.input_tasks is None:
+            self.input_tasks = frozenset(x[:TASK_ID_BYTES] for x in inputs)
+        return self.input_tasks
+
     @property
     def may_mix_attempts(self) -> bool:
         """Whether a result is one of several, or may be made from one of several."""
@@ -164,11 +170,7 @@ class Uses:
     def is_reader(self, task_id: bytes, object_id: bytes) -> bool:
         """Whether a task in the graph has the reference in its arguments, also if none of its attempts is running."""
         tracked = self.tasks.get(task_id)
-        if tracked is None:
-            return False
-        if tracked.input_tasks is None:
-            tracked.input_tasks = frozenset(x[:TASK_ID_BYTES] for x in tracked.inputs)
-        return object_id[:TASK_ID_BYTES] in tracked.input_tasks
+        return tracked is not None and object_id[:TASK_ID_BYTES] in tracked.tasks_of(tracked.inputs)
 
     def on_lent(self, object_id: bytes, readers: Iterable[TaskRecord]) -> None:
         """A worker gets a value for these tasks."""
@@ -194,14 +196,9 @@ class Uses:
 
     def _input_tasks(self, task: TaskRecord) -> frozenset[bytes]:
         tracked = self.tasks.get(task.task_id)
-        if tracked is not None and tracked.input_tasks is not None:
-            return tracked.input_tasks
-        if tracked is None and not self._may_be_reader(task):
-            return frozenset()
-        input_tasks = frozenset(x[:TASK_ID_BYTES] for x in task.pinned_ids)
         if tracked is not None:
-            tracked.input_tasks = input_tasks
-        return input_tasks
+            return tracked.tasks_of(task.pinned_ids)
+        return frozenset(x[:TASK_ID_BYTES] for x in task.pinned_ids) if self._may_be_reader(task) else frozenset()
 
     def _may_be_reader(self, task: TaskRecord) -> bool:
         if task.actor is not None or task.num_returns <= 0:

@@ -325,6 +325,22 @@ def test_drivers_and_nodes_of_both_releases_read_each_others_spill_files(previou
 
 
 @pytest.mark.slow
+def test_a_task_borrows_from_an_owner_of_the_other_release(previous: Path, cluster: MixedCluster) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    for release, node in ((previous, "old"), (ROOT, "new")):
+        wait_ready(cluster.start_node(release, node, "--address", cluster.heads[0], "--num-cpus", "1"))
+    code = """if True:
+        import sys, ftray
+        ftray.init(address=sys.argv[1])
+        read = ftray.remote(resources={sys.argv[2]: 1}, max_retries=0)(lambda refs: ftray.get(refs))
+        print(ftray.get(read.remote([ftray.put("one"), ftray.put("two")]), timeout=30))
+    """
+    for release, node in ((ROOT, "old"), (previous, "new")):
+        driver = cluster.python(release, node, "-c", code, cluster.heads[0], node)
+        assert driver.communicate()[0] == "['one', 'two']\n"
+
+
+@pytest.mark.slow
 def test_an_actor_of_the_previous_release_refuses_an_idempotency_key(previous: Path, cluster: MixedCluster) -> None:
     wait_ready(cluster.start_only_head(ROOT))
     wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
