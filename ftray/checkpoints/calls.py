@@ -108,6 +108,8 @@ class Call:
     """The placeholder in `payload`."""
     identities: list[Identity] = field(default_factory=list)
     key: bytes = b""
+    unwritten_name: bytes = b""
+    """Its name, until that has replaced the placeholder."""
     footprint: Footprint = field(init=False)
     """The footprint in its record."""
 
@@ -178,7 +180,6 @@ class CheckpointedCalls:
         """Adds the returns, as `TaskSubmitter.submit` does. Not under the lock. In the driver, a stored call whose
         inputs are identified is complete on return."""
         runtime = self._runtime
-        runtime.check_entry()
         if call.inputs:
             self._identities.hash_ready(call.inputs)
         with runtime.lock:
@@ -211,12 +212,6 @@ class CheckpointedCalls:
             if why := next(each for each in identities if isinstance(each, str)):
                 self.warn(function.name, "arguments", why)
             return
-        offset = ticket_offset(call.payload, call.ticket)
-        if offset is None:
-            self.warn(
-                function.name, "arguments", "an argument contains the random number that ftray chose for the call"
-            )
-            return
         try:
             if numbered is None:
                 name, call.number = call.scope.number_call(function.key.label, call.arguments, *hashes)
@@ -225,8 +220,19 @@ class CheckpointedCalls:
         except OSError as error:
             self.warn(function.name, "write", str(error))
             return
-        call.identities, call.key = identities, combine(name, function.key.code)
-        call.payload = with_ticket(call.payload, offset, ticket_of(name, stores=True))
+        call.identities, call.key, call.unwritten_name = identities, combine(name, function.key.code), name
+
+    def _write_ticket(self, call: Call) -> None:
+        """Puts the name into the arguments. Only a call that runs needs it there."""
+        name, call.unwritten_name = call.unwritten_name, b""
+        if not name:
+            return
+        if (offset := ticket_offset(call.payload, call.ticket)) is not None:
+            call.payload = with_ticket(call.payload, offset, ticket_of(name, stores=True))
+        else:
+            call.key = b""
+            why = "an argument contains the random number that ftray chose for the call"
+            self.warn(call.function.name, "arguments", why)
 
     def _look_up(self, call: Call, identities: list[Identity]) -> None:
         if call.scope.actor and self._is_deferred(call) and all(isinstance(each, bytes) for each in identities):
@@ -328,6 +334,7 @@ class CheckpointedCalls:
 
     def run(self, call: Call) -> None:
         """Starts a call that `TaskSubmitter.defer` has added."""
+        self._write_ticket(call)
         if call.key:
             self._running[call.task.task_id] = call
             self._footprints[call.task.task_id] = []
@@ -477,6 +484,7 @@ class CheckpointedCalls:
                 runtime.flush()
             return
         with runtime.lock:
+            self._write_ticket(call)
             self._count(call, why or NOT_STORED)
             sent = self._footprints[task.task_id] = []
         self._submitter.submit(task, call.payload)

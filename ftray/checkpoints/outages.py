@@ -35,7 +35,7 @@ _PERMANENT_ERRNOS = frozenset((errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP))
 _PERMANENT_TEXT = re.compile(r"InvalidBucketName|Invalid bucket name")
 
 
-class Activity(enum.Enum):
+class Activity(enum.StrEnum):
     READ_LOGS = "read logs"
     READ_VALUES = "read values"
     WRITE_LOGS = "write logs"

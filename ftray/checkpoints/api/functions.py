@@ -12,7 +12,8 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, suppress
 from functools import cache, cached_property, partial
 from itertools import islice
-from types import GeneratorType
+from sys import getsizeof
+from types import GeneratorType, NoneType
 from typing import Any, Self
 
 import msgspec
@@ -61,6 +62,8 @@ SMALL_BYTES = 512
 """A stub is no smaller than such a value."""
 ACTOR_COUNT = -100
 """In place of the number of results, in a `Runner` that only carries an actor's class."""
+_NUMBERS = frozenset((int, float, bool, NoneType))
+"""Results of these types can be stored, so they need not be serialized to find that out."""
 
 Args = tuple[Any, ...]
 Submit = Callable[[TaskRecord, bytes], None]
@@ -529,6 +532,8 @@ class Runner:
     def _storable(self, core: Core, checkpoints: Checkpoints, result: Any) -> Any:
         """The result of a checkpointed call, with stubs in place of its large values."""
         if self._count == 1:
+            if type(result) in _NUMBERS and getsizeof(result) < SMALL_BYTES:
+                return result
             return self._stored(core, checkpoints, [result])[0]
         if isinstance(result, str | bytes) or not hasattr(result, "__iter__"):
             return result  # which fails as for any task
