@@ -7,7 +7,7 @@ End-of-file means that the supervisor has died: SIGKILL at once.
 
 Rejected: signalling only a process group (`timeout`, `setsid` and job-control shells leave it); a parent-death signal
 (it reaches one process); `posix_spawn` (it has no `setsid` in a Python that was built with an old C library, such as
-conda-forge's).
+conda-forge's); `subprocess` (its import would double the time that this script takes to start).
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ import ctypes
 import os
 import select
 import signal
-import subprocess
 import sys
 import time
 
 PR_SET_NAME = 15
 PR_SET_CHILD_SUBREAPER = 36
+NOT_STARTED = 127
+"""The exit code of shells for a command that is not found."""
 KILL_POLL_S = 0.01
 KILL_TIMEOUT_S = 10.0
 """Processes of another user, or stuck in the kernel, are abandoned after this time."""
@@ -62,6 +63,26 @@ def report(fd: int, number: int) -> None:
         return  # The supervisor has died, which stdin also shows.
 
 
+def start_shell(command: str) -> int:
+    """Runs the command in a new session. Returns its pid once the child has left this script's signal handlers."""
+    started_r, started_w = os.pipe()
+    if pid := os.fork():
+        os.close(started_w)
+        os.read(started_r, 1)  # `exec` closes the other end.
+        os.close(started_r)
+        return pid
+    try:
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_RDWR), 0)
+        for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them.
+            signal.signal(signum, signal.SIG_DFL)
+        os.execv("/bin/sh", ["sh", "-c", command])
+    except OSError as error:
+        os.write(2, os.fsencode(f"the job's command could not start, because /bin/sh cannot run: {error}\n"))
+    finally:
+        os._exit(NOT_STARTED)
+
+
 def main(reports: int, command: str) -> None:
     prctl = ctypes.CDLL(None).prctl
     prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -71,11 +92,8 @@ def main(reports: int, command: str) -> None:
     for signum in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(signum, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    # Kept to the end, since a `Popen` that is dropped may take the exit code that `reap` needs.
-    shell = subprocess.Popen(
-        ["sh", "-c", command], executable="/bin/sh", stdin=subprocess.DEVNULL, start_new_session=True
-    )
-    pid = shell.pid
+    os.set_inheritable(reports, False)
+    pid = start_shell(command)
     report(reports, pid)
     codes: dict[int, int] = {}
     deadline: float | None = None

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import sys
 import tempfile
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Any
 
 import msgspec
@@ -17,7 +21,7 @@ from ftray.admin.dashboard_servers import Server, find_servers, further_servers
 from ftray.cli.job import read_environment, shell_command
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.jobs import uploads
-from ftray.jobs.entrypoint import variables_for
+from ftray.jobs.entrypoint import GUARD, variables_for
 from ftray.jobs.output import choose_copies
 from ftray.jobs.requests import environment_of, parse_request
 from ftray.jobs.supervisor import was_killed
@@ -199,3 +203,13 @@ def test_a_bad_environment_file_is_named(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.yaml").write_text(text)
     with pytest.raises(ValueError, match=r"a\.yaml: it "):
         read_environment(str(tmp_path / "a.yaml"), None)
+
+
+def test_an_entrypoint_starts_in_a_session_of_its_own_with_default_signals_and_no_other_descriptors() -> None:
+    command = "grep SigIgn /proc/$$/status; cut -d' ' -f1,6 /proc/$$/stat; readlink /proc/$$/fd/0; ls /proc/$$/fd"
+    with open(os.devnull, "wb") as reports:
+        arguments = [sys.executable, "-I", "-S", GUARD, str(reports.fileno()), command]
+        with Popen(arguments, stdin=PIPE, stdout=PIPE, pass_fds=[reports.fileno()], text=True) as guard:
+            _, ignored, pid, session, stdin, *descriptors = guard.stdout.read().split()
+    assert not int(ignored, 16) & (1 << signal.SIGPIPE - 1 | 1 << signal.SIGXFSZ - 1)
+    assert (session, stdin, descriptors) == (pid, os.devnull, ["0", "1", "2"])
