@@ -386,6 +386,10 @@ class ReferenceTable:
                 self._register(object_id, entry, wait)
         return not wait.remaining
 
+    def await_all_registrations(self, then: Callable[[], None]) -> bool:
+        """Like `await_registration`, for all borrowed objects."""
+        return self.await_registration([x for owner in self._borrowed_from for x in self.registering(owner)], then)
+
     def register_again(self, owner: bytes) -> list[bytes]:
         """An owner's successor knows no borrowers. Returns `registering`, which the caller must send to it."""
         for object_id in self._borrowed_from.get(owner, ()):

@@ -42,13 +42,16 @@ class RemoveBorrowers(Message, tag=12):
     object_ids: tuple[bytes, ...]
 
 
+ALL_INDEXES = -1
+
+
 class ReturnsHeld(Message, tag=13):
     """The receiver of a reply has registered with the owners of all refs in it."""
 
     task_id: bytes
     attempt: int
     index: int
-    """The return index."""
+    """The return index, or `ALL_INDEXES` for all that the attempt has returned or yielded so far."""
     declined: bool = False
     """Instead: its channel is closed, and the reply is unread. This may overtake the call."""
 

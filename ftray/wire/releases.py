@@ -19,6 +19,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `CopiesKept.timed_out` | false | its drivers do not warn of an object whose second copy is late |
 | `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
 | `AwaitFreed`, `Serialized.is_cached` | its refusal | it caches no values, and nobody caches those that it owns |
+| `ALL_INDEXES` | | its successors keep the references in a reply that the network has lost |
 | `WasteFound` | its refusal | no hint is logged about its objects |
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |

@@ -19,6 +19,7 @@ from ftray.tasks.records import TaskRecord
 from ftray.wire import messages as m
 from ftray.wire import values as kinds
 from ftray.wire.messages import Ref, Value
+from ftray.wire.peer_messages import ALL_INDEXES
 from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.peers import Peers
@@ -131,7 +132,13 @@ class Borrowing:
 
     def _on_returns_held(self, link: Link, message: m.ReturnsHeld) -> None:
         release = self._table.decline if message.declined else self._table.handed_off
-        release((message.task_id, message.attempt, message.index))
+        if message.index != ALL_INDEXES:
+            release((message.task_id, message.attempt, message.index))
+            return
+        tokens: Any = list(self._table.handoffs)
+        for token in tokens:
+            if token[:2] == (message.task_id, message.attempt):
+                release(token)
 
     def _on_pin_forever(self, link: Link, message: m.PinForever) -> None:
         for object_id in message.object_ids:

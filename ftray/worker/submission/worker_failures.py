@@ -18,6 +18,7 @@ from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.retries import Retries
 from ftray.wire.messages import GetDeathCause, KillWorker
+from ftray.wire.peer_messages import ALL_INDEXES
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
@@ -160,11 +161,16 @@ class WorkerFailures:
         self._runtime.flush()
 
     def _decline_replies(self, lease: Lease, attempts: list[TaskRecord]) -> None:
-        """The network may have lost replies whose references the worker has since passed to a successor. The items of a
-        generator are left out, because those that have arrived may still need their sender's hold."""
-        whole = [attempt for attempt in attempts if not self._tasks.yields(attempt)]
-        results = [(x.task_id, x.attempt, index) for x in whole for index in range(x.num_returns)]
-        self._peers.decline(lease.worker_id, lease.endpoint, results)
+        """The network may have lost replies whose references the worker has since passed to a successor."""
+        results = [(attempt.task_id, attempt.attempt, ALL_INDEXES) for attempt in attempts]
+
+        def decline() -> None:
+            self._peers.decline(lease.worker_id, lease.endpoint, results)
+            self._runtime.flush()
+
+        # The items of a generator that have arrived need their sender's hold until their references are registered.
+        if not any(map(self._tasks.yields, attempts)) or self._runtime.table.await_all_registrations(decline):
+            self._peers.decline(lease.worker_id, lease.endpoint, results)
 
     def _retry(
         self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str, loss: Loss

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 
 import pytest
-from support.aimed_faults import Partition, isolation_of
+from support.aimed_faults import Partition, isolation_of, time_out_connections
 from support.processes import wait_for_file, wait_until
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import ActorDiedError
 from ftray.sim.cluster.scenario import Fault
+from ftray.sim.kernel.scheduler import running
 
 pytestmark = pytest.mark.heavy
 
@@ -312,26 +313,30 @@ def test_cancelled_calls_do_not_follow_an_actor_that_moves(cluster, tmp_path, de
     assert (tmp_path / "runs").read_text() == "rr"
 
 
+@pytest.mark.parametrize("yields", [False, True])
 @simulated(nodes=0, seeds=range(2), driver_on_head=False)
-def test_a_successor_releases_the_references_in_a_reply_that_the_network_has_lost(cluster, tmp_path):
+def test_a_successor_releases_the_references_in_a_reply_that_the_network_has_lost(cluster, tmp_path, yields):
     a = cluster.add_node(resources={"a": 9})
     partition = isolation_of(cluster, cluster.world.cluster.home)
 
-    @ftray.remote(**A)
     def put_one():
         (tmp_path / "started").touch()
         wait_for_file(tmp_path / "go", TIMEOUT_S)
         return [ftray.put("kept")]
 
-    result = put_one.remote()
+    def yield_one():
+        yield put_one()
+
+    result = ftray.remote(**A)(yield_one if yields else put_one).remote()
     wait_for_file(tmp_path / "started", TIMEOUT_S)
     cluster.begin_drain(a, deadline_s=3.0)
     partition.begin()
     (tmp_path / "go").touch()
     cluster.wait_for_exit(a)
+    time_out_connections(running.thread.process, a)
     partition.heal()
     cluster.add_node(resources={"a": 9})
-    assert ftray.get(ftray.get(result)) == ["kept"]
+    assert [ftray.get(ftray.get(ref)) for ref in (result if yields else [result])] == [["kept"]]
     del result
     ftray.put(0)  # Any call releases the dropped reference.
     cores = cluster.world.cluster.cores
