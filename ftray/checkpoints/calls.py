@@ -109,7 +109,7 @@ class Call:
     identities: list[Identity] = field(default_factory=list)
     key: bytes = b""
     unwritten_name: bytes = b""
-    """Its name, until that has replaced the placeholder."""
+    """The name of the call, until it has replaced the placeholder."""
     footprint: Footprint = field(init=False)
     """The footprint in its record."""
 
