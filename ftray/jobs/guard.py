@@ -7,7 +7,7 @@ End-of-file means that the supervisor has died: SIGKILL at once.
 
 Rejected: signalling only a process group (`timeout`, `setsid` and job-control shells leave it); a parent-death signal
 (it reaches one process); `posix_spawn` (it has no `setsid` in a Python that was built with an old C library, such as
-conda-forge's); `subprocess` (its import would double the time that this script takes to start).
+conda-forge's); `subprocess` (its import would delay the start of every job).
 """
 
 from __future__ import annotations
