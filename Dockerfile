@@ -1,4 +1,4 @@
-# The image for heads and nodes: docker build -t ftray:0.3.0 .
+# The image for heads and nodes: docker build -t ftray:0.4.0 .
 # Heads, nodes and programs need the same Python minor version: --build-arg PYTHON_VERSION=3.12
 ARG PYTHON_VERSION=3.11
 

@@ -25,7 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 __version__ = VERSION
 """The version for users. Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
 

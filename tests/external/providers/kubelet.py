@@ -28,7 +28,7 @@ from external.providers.control_plane import BIN, ROOT, ControlPlane, Json, unti
 from support.machines import Machine, Switch
 from support.network_devices import in_network
 
-IMAGE = "ftray:0.3.0"
+IMAGE = "ftray:0.4.0"
 IMAGE_USER = 10001
 IMAGE_ENVIRON = {
     "PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "HOME": "/tmp", "PYTHONUNBUFFERED": "1",
