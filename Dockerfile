@@ -26,4 +26,4 @@ ENV PATH=$PATH:/usr/local/nvidia/bin LD_LIBRARY_PATH=/usr/local/nvidia/lib64
 WORKDIR /tmp
 USER 10001:10001
 EXPOSE 6380 8265
-CMD ["ftray", "start", "--head", "--block", "--host", "0.0.0.0"]
+CMD ["ftray", "start", "--head", "--block", "--host", "0.0.0.0", "--gcs-dir", "/var/lib/ftray/gcs"]

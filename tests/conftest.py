@@ -8,7 +8,9 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import shutil
 import signal
+import tempfile
 from collections.abc import Iterator
 
 import pytest
@@ -20,7 +22,8 @@ pytest.register_assert_rewrite("support.simulated", "support.storage_contract")
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
-os.environ["XDG_STATE_HOME"] = os.devnull  # No test's `ftray down` may find a real cluster of SSH hosts.
+# No test may write to the user's state folder, or find a real cluster there.
+os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="ftray-state-")
 
 DEFAULT_GC_THRESHOLDS = gc.get_threshold()
 GC_THRESHOLD = 50_000
@@ -31,6 +34,10 @@ def pytest_configure(config: pytest.Config) -> None:
     side_by_side.register(config)
     config.pluginmanager.register(required_tests)
     config.pluginmanager.register(module_selection)
+
+
+def pytest_unconfigure() -> None:
+    shutil.rmtree(os.environ["XDG_STATE_HOME"])
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

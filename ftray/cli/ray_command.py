@@ -107,6 +107,7 @@ def _start(own: Any) -> click.Command:
             if options.pop(name.replace("-", "_")) not in (None, False):
                 _warn(name, advice)
         _choose_addresses(options)
+        options["throwaway"] |= options["head"] and options["gcs_dir"] is None  # Ray's heads keep nothing.
         _choose_spill_directory(options)
         options["labels"] = _read_labels(options.pop("labels_file")) | _parse_labels(options["labels"] or "")
         own.callback(**options)

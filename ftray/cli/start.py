@@ -28,6 +28,7 @@ from ftray.wire.endpoints import normal_host, split_address, split_advertised, t
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import visible
 from ftray.wire.tls_setting import tls_dir_of
+from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 
 DEFAULT_PORT = 6380
 WAIT_S = 45
@@ -42,7 +43,7 @@ HEADS_JOURNAL = "heads.journal"
 
 
 @click.command("start")
-@click.option("--head", is_flag=True, help="Start a new cluster, with this node as its head.")
+@click.option("--head", is_flag=True, help="Start a cluster, or resume it, with this node as its head.")
 @click.option("--address", metavar="HOST:PORT[,..]", help="Join the cluster whose head (or heads) listen there.")
 @click.option(
     "--heads",
@@ -50,7 +51,15 @@ HEADS_JOURNAL = "heads.journal"
     help="With --head: all heads of the cluster, the same list for each; --host and --port select this one.",
 )
 @click.option(
-    "--gcs-dir", type=Folder(), help="With --head: the folder for cluster state, from which a restarted head resumes."
+    "--gcs-dir",
+    type=Folder(),
+    help="With --head: the folder for the cluster's state and token, from which a restarted head resumes.  "
+    "[default: one below $XDG_STATE_HOME/ftray, or ~/.local/state/ftray]",
+)
+@click.option(
+    "--throwaway",
+    is_flag=True,
+    help="With --head: keep nothing in the state folder. An only head's state, with all durable actors, ends with it.",
 )
 @click.option(
     "--port",
@@ -116,6 +125,9 @@ def command(**options: Any) -> None:
     cluster. The head generates it, unless FTRAY_TOKEN is set, and writes it to a file that only you can read. Set
     FTRAY_TOKEN on every other machine; the head's own machine finds the token automatically.
 
+    A head keeps the cluster's state and token in a folder that it prints, and the same command later resumes that
+    cluster. To start afresh, stop the head and delete that folder.
+
     A cluster with three heads survives the loss of one, and with five the loss of two. Start each with the same list
     and FTRAY_TOKEN; it is ready when a majority runs. To add a head to a running cluster, also to one with a single
     head, start it with --head --address, then run `ftray heads add`.
@@ -125,7 +137,7 @@ def command(**options: Any) -> None:
       ftray start --head                                   # on this machine, for this machine
       ftray start --head --host 0.0.0.0 --num-cpus 8       # for other machines to join
       FTRAY_TOKEN=... ftray start --address 10.0.0.5:6380  # on another machine
-      ftray start --head --port 0 --json                   # for scripts
+      ftray start --head --throwaway --port 0 --json       # for scripts and tests
       ftray start --head --heads a:6380,b:6380,c:6380 --host a --gcs-dir /var/lib/ftray   # on machine a
 
     \b
@@ -138,9 +150,10 @@ def command(**options: Any) -> None:
     spec = _spec(options)
     as_json = options["as_json"]
     wait_s = options["wait"]
+    throwaway = options["throwaway"]
     if options["block"]:
-        _block(spec, as_json, wait_s)
-    finish(as_json, lambda: _start(spec, wait_s)[1], lambda answer: _show(answer, blocking=False))
+        _block(spec, as_json, wait_s, throwaway)
+    finish(as_json, lambda: _start(spec, wait_s, throwaway)[1], lambda answer: _show(answer, blocking=False))
 
 
 def _spec(options: dict[str, Any]) -> dict[str, Any]:
@@ -159,8 +172,10 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
             raise click.BadParameter("it is empty", param_hint=f"--{name.replace('_', '-')}")
     if not head and not address:
         raise click.UsageError("specify either --head (a new cluster) or --address HOST:PORT (join one)")
-    if not head and (heads or options["gcs_dir"]):
-        raise click.UsageError("--heads and --gcs-dir are for heads: add --head")
+    if not head and (heads or options["gcs_dir"] or options["throwaway"]):
+        raise click.UsageError("--heads, --gcs-dir and --throwaway are for heads: add --head")
+    if options["gcs_dir"] and options["throwaway"]:
+        raise click.UsageError("specify either --gcs-dir (the state is kept) or --throwaway (it is not)")
     if address and heads:
         raise click.UsageError("specify either --heads (a new cluster) or --address (a new head for a running cluster)")
     if head and address and not options["port"]:
@@ -254,27 +269,24 @@ def _addresses(text: str | None, option: str) -> list[str]:
 
 
 def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) -> dict[str, Any]:
-    """This node's listen address, and its identity among several heads."""
+    """This node's listen address, and its identity if the options make it one of several heads."""
     host = options["host"]
     port = options["port"]
     public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
         return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
+    directory = {"gcs_dir": options["gcs_dir"]} if options["gcs_dir"] else {}
     if heads:
-        return _replicated_head_spec(options, _own_entry(heads, host, port, public_host, public_port), heads, address)
-    host = host or DEFAULT_HOST
-    default_port = public_port or DEFAULT_PORT
-    directory = options["gcs_dir"] or None
-    if directory is None and not address:
-        root = options["session_root"] or default_root()
-        directory = _grown_directory(default_gcs_dir(root, host, port or default_port))
+        endpoint = _own_entry(heads, host, port, public_host, public_port)
+        own_host, _, own_port = endpoint.removeprefix("tcp:").rpartition(":")
+        listen = {"host": host or own_host, "port": port or int(own_port)}
+        return {**listen, "heads": heads, "head_endpoint": endpoint, "join": False, **directory}
     if port is None:
-        port = default_port
-    # A head that resumes from its directory needs no list.
-    resumes = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
-    if address or resumes:
-        return _replicated_head_spec({**options, "gcs_dir": directory}, f"tcp:{host}:{port}", heads, address)
-    return {"host": host, "port": port, **({"gcs_dir": directory} if directory is not None else {})}
+        port = public_port or DEFAULT_PORT
+    if address:
+        endpoint = f"tcp:{host or DEFAULT_HOST}:{port}"
+        return {"host": host, "port": port, "heads": address, "head_endpoint": endpoint, "join": True, **directory}
+    return {"host": host, "port": port, **directory}
 
 
 def _own_entry(
@@ -286,42 +298,43 @@ def _own_entry(
     return _which_one(heads, host, port, "--host and --port name")
 
 
-def _replicated_head_spec(
-    options: dict[str, Any], endpoint: str, heads: list[str], address: list[str]
-) -> dict[str, Any]:
-    """The fields for one of several heads, which the others know as `endpoint`."""
-    own_host, _, own_port = endpoint.removeprefix("tcp:").rpartition(":")
-    root = options["session_root"] or default_root()
-    return {
-        "host": options["host"] or (own_host if heads else None),
-        "port": options["port"] or int(own_port),
-        "heads": heads or address,
-        "head_endpoint": endpoint,
-        "join": bool(address),
-        "gcs_dir": options["gcs_dir"] or default_gcs_dir(root, own_host, own_port),
-    }
+def _settle_directory(spec: dict[str, Any], throwaway: bool, claims: contextlib.ExitStack) -> bool:
+    """Completes a head's spec with its directory, its token, and what follows from its journal. Returns whether the
+    head has a journal. Raises Failure and OSError."""
+    from ftray.cli import start_directory as directories
+    from ftray.session.spec import TOKEN_BYTES
+    from ftray.wire.handshake import CLUSTER_SALT_BYTES, kept_cluster_id
 
-
-def _grown_directory(directory: str) -> str | None:
-    """Returns `directory` if it has the journal of a single head with this token that has since been given other heads.
-
-    A second, empty cluster at the address of that head would attract the nodes that join.
-    """
-    if not os.path.isdir(directory):
-        return None
-    from pathlib import Path
-
-    from ftray.gcs.files import OS_FILES
-    from ftray.gcs.journal import stored_header
-    from ftray.wire.handshake import cluster_id_of, is_token_of
-
-    header = stored_header(Path(directory, HEADS_JOURNAL), OS_FILES)
-    with contextlib.suppress(ValueError):
-        token = bytes.fromhex(os.environ.get("FTRAY_TOKEN", ""))
-        if header and is_token_of(token, header.cluster_id) and header.cluster_id != cluster_id_of(token):
-            warn(f"this head resumes from {directory}, as one of several heads. For a new cluster, delete that folder.")
-            return directory
-    return None
+    root = spec["session_root"]
+    has_peers = "head_endpoint" in spec
+    endpoint = spec.get("head_endpoint", f"tcp:{spec['host'] or DEFAULT_HOST}:{spec['port']}")
+    host, _, port = endpoint.removeprefix("tcp:").rpartition(":")
+    is_default = "gcs_dir" not in spec
+    if is_default:
+        in_root = directories.directory_in_root(root, host, int(port), has_peers)
+        if not throwaway:
+            spec["gcs_dir"] = directories.claim_directory(root, host, int(port), has_peers, claims)
+            if in_root and not directories.has_journal(spec["gcs_dir"]):
+                directories.move_state(in_root, spec["gcs_dir"])
+        elif in_root or has_peers:
+            spec["gcs_dir"] = default_gcs_dir(root, host, port)
+    directory = spec.get("gcs_dir")
+    resumes = directory is not None and directories.has_journal(directory)
+    if directory is not None and not has_peers and directories.is_replicated(directory):
+        spec.update(heads=[], head_endpoint=endpoint, join=False)  # A head that resumes needs no list.
+    elif not has_peers:
+        spec["host"] = host
+    if directory is None:
+        return False
+    is_founder = not (has_peers or resumes)
+    token = _token_for(spec, os.urandom(TOKEN_BYTES).hex() if is_founder else directories.stored_token(directory))
+    directories.keep_token(directory, token)
+    spec["token"] = token.hex()
+    if is_founder and is_default:
+        spec["cluster_id"] = kept_cluster_id(token, os.urandom(CLUSTER_SALT_BYTES)).hex()
+        if other := directories.latest_namesake(root, int(port)):
+            tell(f"Note: this is a new cluster. To resume another one, give its folder: --gcs-dir {other}", err=True)
+    return resumes
 
 
 def _which_one(heads: list[str], host: str | None, port: int | None, subject: str) -> str:
@@ -373,7 +386,7 @@ def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
         return None
 
 
-def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, Any]]:
+def _start(spec: dict[str, Any], wait_s: float, throwaway: bool) -> tuple[NodeProcess, dict[str, Any]]:
     from ftray.cli import launch
     from ftray.config import own_settings
 
@@ -383,10 +396,30 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
         spec["config"] = own_settings(os.environ) | spec.get("config", {})
     if spec["advertise"]:
         launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s)
-    if spec["host"]:
-        launch.retry(lambda: launch.check_port_free(spec["host"], spec["port"]), wait_s)
-    if spec.get("gcs_dir") or not spec["head"]:
-        spec["token"] = _token_for(spec).hex()
+    if host := spec["host"] or (DEFAULT_HOST if spec["head"] and not spec.get("join") else None):
+        launch.retry(lambda: launch.check_port_free(host, spec["port"]), wait_s)
+    if not spec["head"]:
+        spec["token"] = _token_for(spec, "").hex()
+        return _spawn(spec, wait_s, resumes=False)
+    with contextlib.ExitStack() as claims:
+        try:
+            resumes = _settle_directory(spec, throwaway, claims)
+        except OSError as error:
+            raise Failure(
+                f"cannot keep the head's state in {error.filename or spec.get('gcs_dir')}: {error.strerror or error}",
+                "give a writable folder as --gcs-dir, or use --throwaway for a cluster whose state may be lost",
+            ) from None
+        try:
+            return _spawn(spec, wait_s, resumes)
+        except Failure as failure:
+            if resumes:
+                failure.message += f" (this head resumes the cluster in {spec['gcs_dir']})"
+            raise
+
+
+def _spawn(spec: dict[str, Any], wait_s: float, resumes: bool) -> tuple[NodeProcess, dict[str, Any]]:
+    from ftray.cli import launch
+
     new = bool(spec.get("join")) and not os.path.exists(os.path.join(spec["gcs_dir"], HEADS_JOURNAL))
     if new or not spec["head"]:
         # Among heads only a new one needs an answer; an existing member resumes from its journal.
@@ -408,16 +441,18 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
     warn(*_ignored_settings(spec, ready))
     if "dashboard_notice" in ready:
         tell(f"Note: {ready['dashboard_notice']}", err=True)
-    return node, _describe_started(spec, ready, is_new_head=new)
+    return node, _describe_started(spec, ready, is_new_head=new, resumes=resumes)
 
 
-def _describe_started(spec: dict[str, Any], ready: dict[str, Any], is_new_head: bool) -> dict[str, Any]:
+def _describe_started(spec: dict[str, Any], ready: dict[str, Any], is_new_head: bool, resumes: bool) -> dict[str, Any]:
     """The command's answer, from the node's specification and the line with which it reported that it is ready."""
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]
     mine = spec.get("head_endpoint", "").removeprefix("tcp:")
     return {
         "head": spec["head"],
-        "new_cluster": spec["head"] and not spec.get("gcs_dir"),
+        "new_cluster": spec["head"] and not resumes and "head_endpoint" not in spec,
+        "resumed": resumes,
+        "gcs_dir": spec.get("gcs_dir", ""),
         "waits_as": mine if spec.get("join") and (is_new_head or mine not in known) else "",
         "node_id": ready["node_id"],
         "pid": ready["pid"],
@@ -456,20 +491,24 @@ def _tls_dir_for(spec: dict[str, Any]) -> str:
     return tls_dir_of(next(iter(sessions_at(joins, spec["session_root"])), None) if joins else None)
 
 
-def _token_for(spec: dict[str, Any]) -> bytes:
-    """The cluster's token: FTRAY_TOKEN, or the token of one of its local nodes."""
+def _token_for(spec: dict[str, Any], default: str) -> bytes:
+    """The cluster's token: FTRAY_TOKEN, that of one of its local nodes, or else the default."""
     text = os.environ.get("FTRAY_TOKEN", "").strip()
+    if is_viewer_text(text):
+        raise Failure(f"cannot start a node with FTRAY_TOKEN: {VIEWER_REFUSAL}")
     if not text:
         address = spec["address"] or ",".join(spec.get("heads", ()))
         if sessions := sessions_at(address, spec["session_root"]) if address else []:
             text = sessions[0]["token"]
+        elif default:
+            text = default
         else:
             from ftray.cli.launch import TOKEN_REMEDY
 
             if spec["head"]:
                 raise Failure(
-                    "a persistent or replicated head needs the cluster's token",
-                    "set FTRAY_TOKEN to the same value on all heads and at every start. To generate one: "
+                    f"this head needs the cluster's token, which {spec['gcs_dir']} does not have yet",
+                    "set FTRAY_TOKEN to the same value on all heads. To generate one for a new cluster: "
                     "python -c 'import secrets; print(secrets.token_hex(32))'",
                 )
             remedy = TOKEN_REMEDY + describe_local_clusters(spec["session_root"])
@@ -497,6 +536,11 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
     root = answer["session_root"]
     if root != default_root():
         lines.insert(0, ("First", f"export FTRAY_SESSION_ROOT={root}"))
+    if directory := answer["gcs_dir"]:
+        what = "Resumed from" if answer["resumed"] else "Its state"
+        lines.append((what, f"{directory} (to start afresh, stop the head and delete this folder)"))
+    elif answer["head"]:
+        lines.append(("Its state", "ends with it, and so does that of durable actors"))
     lines += [
         ("The token file", f"{answer['token_file']} (copy it securely to machines that join)"),
         ("Check its status", "ftray status"),
@@ -507,7 +551,7 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
         click.echo(f"  {what + ':':<20} {how}")
 
 
-def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
+def _block(spec: dict[str, Any], as_json: bool, wait_s: float, throwaway: bool) -> None:
     """Runs in the foreground until the node exits, or Ctrl-C or SIGTERM stops it."""
     from ftray.session.spec import OUTLASTS_SIGTERM_VARIABLE
 
@@ -517,7 +561,7 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
     if os.environ.pop(OUTLASTS_SIGTERM_VARIABLE, ""):
         spec["outlasts_sigterm"] = True
     try:
-        node, answer = _start(spec, wait_s)
+        node, answer = _start(spec, wait_s, throwaway)
     except Failure as failure:
         fail(as_json, failure)
     except KeyboardInterrupt:  # A stop that was asked for is no failure, however early.

@@ -39,6 +39,8 @@ def show(answer: dict[str, Any]) -> None:
     for row in answer["stopped"]:
         kind = "head node" if row["head"] else "node"
         click.echo(f"Stopped {kind} {row['node_id'][:12]}, process {row['pid']}.")
+        if row["gcs_dir"]:
+            click.echo(f"  Its state stays in {row['gcs_dir']}: the same `ftray start` resumes from there.")
 
 
 @click.command("stop")
@@ -149,7 +151,8 @@ def stop_sessions(sessions: list[dict[str, Any]], force: bool, grace_s: float | 
                 stopped += stop_sessions([session], force=True)
                 continue
             row = {"pid": session["pid"], "node_id": session.get("node_id", ""), "head": heads}
-            (stopped if ended else left).append({**row, "session_dir": session["session_dir"]})
+            folders = {"session_dir": session["session_dir"], "gcs_dir": session.get("gcs_dir", "")}
+            (stopped if ended else left).append(row | folders)
             if force and ended:
                 clean_session(session["session_dir"])
     if left:

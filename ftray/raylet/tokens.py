@@ -97,6 +97,8 @@ class NodeTokens:
                 write_all(fd, tokens.in_use.hex().encode())
             if self._hosting is not None and self._hosting.directory:
                 keyring.save(self._hosting.directory, tokens, durable=self._hosting.fsync)
+                with replacing(f"{self._hosting.directory}/token", durable=self._hosting.fsync, mode=0o600) as fd:
+                    write_all(fd, tokens.in_use.hex().encode())
             if path := self._token_file:  # Several nodes may share it.
                 with replacing(path, durable=True, mode=0o600, temporary=unique_beside(path)) as fd:
                     write_all(fd, tokens.in_use.hex().encode())

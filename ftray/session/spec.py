@@ -68,7 +68,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     join: bool = False
     """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
     cluster_id: str = ""
-    """The id of the cluster that `join` joins, in hex, if it is known."""
+    """For a head whose `gcs_dir` has no journal yet: the id of the cluster that it joins or founds, in hex."""
     gcs_dir: str | None = None
     """The GCS journal's directory. By default it is in the session, and ends with the node."""
     include_dashboard: bool = False

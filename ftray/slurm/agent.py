@@ -96,7 +96,7 @@ def _serve(name: str, orders: BinaryIO, cleanup: contextlib.ExitStack) -> str:
     arguments = ["start", "--block", f"--labels={json.dumps({**plan.labels, NODE_LABEL: name})}"]
     if name in plan.heads:
         port = cleanup.enter_context(_reserve_port(host)).getsockname()[1]
-        arguments += ["--head", f"--port={port}"]
+        arguments += ["--head", "--throwaway", f"--port={port}"]
         _report(Report(name, "listening", tcp_endpoint(host, port).removeprefix("tcp:")))
     if name in plan.heads or plan.interface:
         arguments.append(f"--host={host}")

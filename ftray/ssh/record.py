@@ -22,6 +22,7 @@ from cryptography import x509
 from ftray.admin import certificates
 from ftray.autoscaler.ssh_hosts import Host
 from ftray.session.folders import remove_tree
+from ftray.session.state_folder import make_private, state_folder
 from ftray.ssh.credential_files import TLS_FILES, read_credentials, write_credentials, write_private
 from ftray.ssh.messages import Credentials, SshError
 from ftray.wire import tls_folder
@@ -41,12 +42,8 @@ class Known(msgspec.Struct, kw_only=True):
     """The endpoints at which a head may have state."""
 
 
-def _root() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "ftray").absolute()
-
-
 def recorded_names() -> list[str]:
-    return sorted(map(os.path.dirname, glob.glob(f"*/{FILE}", root_dir=_root())))
+    return sorted(map(os.path.dirname, glob.glob(f"*/{FILE}", root_dir=state_folder())))
 
 
 def replace_token(old: str, new: str) -> list[Path]:
@@ -69,7 +66,7 @@ def expiry_of(credentials: Credentials) -> datetime:
 class Record:
     def __init__(self, name: str) -> None:
         self.name = name
-        self.folder = _root() / name
+        self.folder = state_folder() / name
         self.tls_dir = self.folder / "tls"
         self.token_file = self.folder / "token"
         self.env_file = self.folder / "env"
@@ -79,7 +76,7 @@ class Record:
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
         """Locks and reads the record. At the end it is removed if no host has anything of the cluster."""
-        self.folder.mkdir(0o700, parents=True, exist_ok=True)
+        make_private(self.folder)
         with (self.folder / "lock").open("wb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -115,13 +115,19 @@ def salted_cluster_id(token: bytes, salt: bytes) -> bytes:
     return (salt + hmac.digest(token, b"ftray cluster salt" + salt, hashlib.sha256))[: len(ANY_CLUSTER)]
 
 
+def kept_cluster_id(token: bytes, salt: bytes) -> bytes:
+    """Works like `salted_cluster_id`, for a cluster whose only head keeps its state, and so may return."""
+    return (salt + hmac.digest(token, b"ftray kept cluster salt" + salt, hashlib.sha256))[: len(ANY_CLUSTER)]
+
+
 def is_salted_cluster_id(token: bytes, cluster_id: bytes) -> bool:
     return cluster_id == salted_cluster_id(token, cluster_id[:CLUSTER_SALT_BYTES])
 
 
 def is_token_of(token: bytes, cluster_id: bytes) -> bool:
     """Whether the cluster began with this token, or got it in a rotation. This catches mistakes, and grants nothing."""
-    is_first = cluster_id == cluster_id_of(token) or is_salted_cluster_id(token, cluster_id)
+    salt = cluster_id[:CLUSTER_SALT_BYTES]
+    is_first = cluster_id in (cluster_id_of(token), salted_cluster_id(token, salt), kept_cluster_id(token, salt))
     return is_first or issued_in(cluster_id, token) > 0
 
 

@@ -60,7 +60,7 @@ def _start_head(system: str) -> int:
     if system == "ray":
         command = f"ray.scripts.scripts start --ray-client-server-port {port} --port 0 --include-dashboard false"
     else:
-        command = f"ftray.cli start --host {HOST} --port {port}"
+        command = f"ftray.cli start --throwaway --host {HOST} --port {port}"
     options = ["--head", "--num-cpus", str(CPUS), "--object-store-memory", str(1 << 30)]
     subprocess.run([sys.executable, "-m", *command.split(), *options], check=True, stdout=subprocess.DEVNULL)
     deadline_s = time.monotonic() + START_TIMEOUT_S

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 CONFIRM_MS = 2_000.0
 STOPPED = "its cluster was stopped"
 REPLACED = "its cluster was replaced by another one at the same address"
-VANISHED = "its cluster is gone: the only head has ended without a --gcs-dir, and no other node is left"
+VANISHED = "its cluster is gone: the only head was a throwaway and has ended, and no other node is left"
 
 
 class HeadAnswer(enum.Enum):

@@ -34,7 +34,8 @@ say(ftray.get(ftray.get_actor("counter").add.remote(), timeout=30))
 
 
 @pytest.mark.slow
-def test_a_single_head_is_given_two_more_and_keeps_its_state():
+@pytest.mark.parametrize("throwaway", [False, True])
+def test_a_single_head_is_given_two_more_and_keeps_its_state(throwaway):
     ports = free_ports(3)
     pids = {}
     first = f"127.0.0.1:{ports[0]}"
@@ -50,7 +51,7 @@ def test_a_single_head_is_given_two_more_and_keeps_its_state():
 
     def start(*indexes):
         joins = lambda index: ["--address", first] if index else []  # noqa: E731
-        common = ["start", "--head", "--num-cpus", 1, "--include-dashboard", "false"]
+        common = ["start", "--head", "--num-cpus", 1, "--include-dashboard", "false", *["--throwaway"] * throwaway]
         processes = [begin(*common, "--port", ports[index], *joins(index)) for index in indexes]
         answers = [end(each) for each in processes]
         pids.update((index, answer["pid"]) for index, answer in zip(indexes, answers))
@@ -72,7 +73,7 @@ def test_a_single_head_is_given_two_more_and_keeps_its_state():
         try:
             cluster_id = start(0)["cluster_id"]
             assert count(CREATE) == 1
-            assert f"now keeps its state in {root}/gcs-127.0.0.1-{ports[0]}" in start(1)["notes"]
+            assert (f"now keeps its state in {root}/gcs-127.0.0.1-{ports[0]}" in start(1)["notes"]) == throwaway
             assert "now keeps" not in start(2)["notes"]
             for port in ports[1:]:
                 heads = end(begin("heads", "add", f"127.0.0.1:{port}"))["heads"]
@@ -85,7 +86,7 @@ def test_a_single_head_is_given_two_more_and_keeps_its_state():
             kill(1, 2)
             again = start(0, 2)  # each with its first command
             assert again["cluster_id"] == cluster_id
-            assert "resumes from" in again["notes"]
+            assert again["resumed"]
             assert count(ADD) == 4
         finally:
             kill(*pids)

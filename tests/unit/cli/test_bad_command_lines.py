@@ -109,7 +109,7 @@ def test_a_new_head_asks_first_whether_anybody_answers(monkeypatch: pytest.Monke
     assert asked == [(["tcp:127.0.0.1:1"], bytes.fromhex("ab" * 32))]
     (tmp_path / "heads.journal").touch()
     monkeypatch.setattr(launch, "spawn", lambda spec: (_ for _ in ()).throw(Failure("started")))
-    assert json.loads(run(join).output)["error"] == "started"  # it knows its cluster, and waits for it
+    assert json.loads(run(join).output)["error"].startswith("started")  # it knows its cluster, and waits for it
     assert len(asked) == 1
 
 

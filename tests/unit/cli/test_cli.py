@@ -103,6 +103,8 @@ def test_version() -> None:
         (["start", "--address", "host:99999"], "HOST:PORT"),
         (["start", "--head", "--port", "70000"], "70000"),
         (["start", "--heads", "h:1"], "--head"),
+        (["start", "--address", "h:1", "--throwaway"], "add --head"),
+        (["start", "--head", "--throwaway", "--gcs-dir", "state"], "either --gcs-dir"),
         (["start", "--address", "h:1", "--gcs-dir", "x"], "--gcs-dir"),
         (["start", "--head", "--heads", "h:1", "--address", "h:1"], "either --heads"),
         (["start", "--head", "--heads", "h:1,h:2"], "several heads are listed (h:1, h:2)"),
@@ -154,7 +156,7 @@ def test_amounts_objects_and_addresses() -> None:
 def options(**given: Any) -> dict[str, Any]:
     names = (
         "head", "address", "heads", "gcs_dir", "port", "num_cpus", "num_gpus", "memory", "resources", "labels",
-        "object_store_memory", "advertise", "include_dashboard", "dashboard_host", "dashboard_port",
+        "object_store_memory", "advertise", "include_dashboard", "dashboard_host", "dashboard_port", "throwaway",
     )  # fmt: skip
     return {**dict.fromkeys(names), "host": "127.0.0.1", "session_root": None, "block": False, **given}
 
@@ -185,7 +187,6 @@ def test_the_spec_of_one_of_several_heads(tmp_path: Path) -> None:
     same = head(heads="127.0.0.1:1,127.0.0.1:2", port=2)
     assert same["heads"] == ["tcp:127.0.0.1:1", "tcp:127.0.0.1:2"] and not same["join"]
     assert (same["head_endpoint"], same["host"], same["port"]) == ("tcp:127.0.0.1:2", "127.0.0.1", 2)
-    assert same["gcs_dir"] == str(tmp_path / "gcs-127.0.0.1-2")
     others = head(heads="a:6380,b:6380", host="b", gcs_dir=str(tmp_path))
     assert (others["head_endpoint"], others["gcs_dir"]) == ("tcp:b:6380", str(tmp_path))
     everywhere = head(heads="a:1,b:2", host="0.0.0.0", port=1)
@@ -193,9 +194,6 @@ def test_the_spec_of_one_of_several_heads(tmp_path: Path) -> None:
     new = head(address="a:1,b:2", host="c", port=3)
     assert new["join"] and new["heads"] == ["tcp:a:1", "tcp:b:2"] and new["head_endpoint"] == "tcp:c:3"
     assert "head_endpoint" not in head() and "head_endpoint" not in head(gcs_dir=str(tmp_path))
-    (tmp_path / "heads.journal").touch()
-    again = head(gcs_dir=str(tmp_path), host="b", port=2)
-    assert (again["head_endpoint"], again["heads"], again["join"]) == ("tcp:b:2", [], False)
 
 
 def test_one_of_several_heads_needs_the_token() -> None:

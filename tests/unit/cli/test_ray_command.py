@@ -24,8 +24,8 @@ def started(monkeypatch):
     """Runs `ray start`, and returns the node's spec and the output."""
     specs = []
 
-    def refuse(spec, wait_s):
-        specs.append(spec)
+    def refuse(spec, wait_s, throwaway):
+        specs.append(spec | {"throwaway": throwaway})
         raise Failure("not started")
 
     def run(*words):
@@ -41,6 +41,11 @@ def test_a_head_has_rays_port_and_the_given_address(started):
     spec, output = started("--head", "--node-ip-address=10.0.0.5", "--disable-usage-stats", "--log-color=false", "-v")
     assert (spec["host"], spec["port"]) == ("10.0.0.5", 6379) and "Warning" not in output
     assert started("--head", "--port=0")[0]["port"] == 0
+
+
+def test_a_head_is_a_throwaway_unless_it_is_given_a_directory(started, tmp_path):
+    assert started("--head")[0]["throwaway"]
+    assert not started("--head", f"--gcs-dir={tmp_path}")[0]["throwaway"]
 
 
 def test_options_without_effect_are_named(started):
