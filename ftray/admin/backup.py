@@ -16,7 +16,7 @@ from ftray.admin.restore_plan import RestorePlan, actors_with_state, plan_restor
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs import snapshot_reads
 from ftray.gcs.state.commands import KvDelete, KvPut
-from ftray.gcs.state.errors import BackupError, SnapshotCorruptError, SnapshotVersionError
+from ftray.gcs.state.errors import BackupError, SnapshotCorruptError
 from ftray.gcs.state.namespaces import SNAPSHOT, TOKEN_STEPS
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
@@ -41,8 +41,6 @@ def read_state(connection: ClusterConnection) -> tuple[bytes, GcsState]:
                 return snapshot, GcsState.restore(snapshot, None)
             except SnapshotCorruptError:
                 continue  # A resent read has captured the state again.
-            except SnapshotVersionError:
-                raise BackupError("the heads run a newer ftray: use their release for this command") from None
     raise BackupError("the leader kept changing while its state was read: try again when the heads are stable")
 
 

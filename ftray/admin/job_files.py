@@ -39,8 +39,7 @@ class JobFiles:
         for node, reply in zip(nodes, self._connection.ask([(x.endpoint, query) for x in nodes], NODE_TIMEOUT_S)):
             node_id = node.node_id.hex()
             if reply.error:
-                why = "it runs an older release" if reply.error.startswith("unknown query") else reply.error
-                problems.append(f"node {node_id[:12]} did not list the job's files: {why}")
+                problems.append(f"node {node_id[:12]} did not list the job's files: {reply.error}")
                 continue
             answer = reply.answer()
             if answer["removed"]:

@@ -219,7 +219,7 @@ def _add_node(families: Families, node_id: str, reply: Mapping[str, Any]) -> Non
         found: Any = reply
         for part in path.split("."):
             found = found.get(part, {})
-        if label or found != {}:  # A node of another release may lack it.
+        if label or found != {}:  # A node may not have measured it.
             for text, value in found.items() if label else [("", found)]:
                 families.add(Descriptor(f"node_{name}", kind, description), {"node_id": node_id, label: text}, [value])
     for metric, _, values, _ in msgspec.convert(reply["runtime"], _Rows, strict=False):

@@ -140,7 +140,6 @@ def stacks(connection: ClusterConnection, target: Target, node_id: str = "") -> 
         row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
         for node, answer in answers
         for row in answer["processes"]
-        if row["worker_id"] in target.processes or row["job_id"] in target.job_ids  # An old node sends all.
     ]
     if not processes:
         raise FtrayError(_nothing_found(target, list(map(describe_unanswered, view.unanswered))))

@@ -126,17 +126,10 @@ class Rotation:
         replies = self._connection.ask([(each.endpoint, query) for each in members], QUERY_TIMEOUT_S)
         errors = {}
         for member, reply in zip(members, replies):
-            if reply.error.startswith("unknown query"):
-                raise FtrayError(f"{member.name} runs a release of ftray that cannot rotate tokens: upgrade it first")
             if reply.error:
                 errors[member] = reply.error
                 continue
             answer = reply.answer()
-            if pids := answer["outdated_drivers"]:
-                raise FtrayError(
-                    f"the program with process id {pids[0]} at {member.name} runs a release of ftray that cannot "
-                    "rotate tokens: try again when it has ended"
-                )
             if answer["step"] > step:
                 raise FtrayError(
                     f"{member.name} has a later token. Either another command is rotating it, or the heads' "

@@ -33,14 +33,8 @@ def read_stream(
     """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
     nodes = Nodes(connection, TIMEOUT_S)
     view = nodes.view(optional=(Table.ACTORS,))
-    answers = []
-    silent = []
-    for node, answer in nodes.ask(view, GetTaskStream(window_s, period, list(job_ids))):
-        if answer.is_selected or not (period or job_ids):
-            answers.append(answer)
-            silent += answer.silent
-        else:
-            silent.append(f"the node on {node.hostname} is left out: its release cannot zoom or select a job")
+    answers = [answer for _, answer in nodes.ask(view, GetTaskStream(window_s, period, list(job_ids)))]
+    silent = [process for answer in answers for process in answer.silent]
     stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit, period)
     hostnames = {node.node_id.hex(): node.hostname for node in view.records(Table.NODES)}
     for lane in stream["lanes"]:

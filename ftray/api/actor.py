@@ -41,7 +41,7 @@ from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
 from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTypeError, UsageValueError, also
-from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
+from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES, INDEX0
@@ -358,9 +358,7 @@ class ActorClass(Makes[T, P]):
             get_if_exists=bool(options.get("get_if_exists")),
         )
         where = Where(soft=True, hard=placing.where.hard if placing.where else ()) if placing.spread else placing.where
-        if where is not None:
-            return creation, RegisterActorWhere(where=where, **registration)
-        return creation, RegisterActor(**registration)
+        return creation, RegisterLateActor(where=where, **registration)
 
     # --- standing for the plain class ---------------------------------------------------------------------------------
 

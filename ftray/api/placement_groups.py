@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from msgspec import structs
-
 from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.cluster.restarts import free_group_name
@@ -26,7 +24,7 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
-from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
+from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
@@ -172,7 +170,7 @@ def placement_group(
     worker = core.worker_state
     if not detached and worker is not None and worker.actor_id:
         group_id = actor_group_id(group_id, worker.actor_id, worker.incarnation)
-    command = CreateGroup(
+    command = CreateLateGroup(
         group_id,
         core.runtime.job_id,
         None if detached else core.runtime.worker_id,
@@ -182,9 +180,8 @@ def placement_group(
         name,
         core.runtime.namespace,
         detached,
+        where=where,
     )
-    if any(where):
-        command = CreateGroupWhere(**structs.asdict(command), where=where)
     if name:
         free_group_name(core, core.runtime.namespace, name)
     result = ask_gcs(core, "the placement group", core.gcs.command, command)

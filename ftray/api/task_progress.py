@@ -32,7 +32,7 @@ from ftray.worker.runtime.user_calls import current_call
 BYTES_MAX = 2 << 30
 KEY_CHARS_MAX = 4096
 _READER = "reader"
-"""The entry of a value's JSON line with `_CallProgress.reader`. To release 0.2.0 it is a class that is not found."""
+"""The entry of a value's JSON line with `_CallProgress.reader`."""
 _SEVERAL = "several loads"
 
 

@@ -46,10 +46,12 @@ class Bookkeeper:
         if operation in self._notices:
             self._notices[operation](*arguments)
             reply(b"")
+        elif operation == "record_use":
+            if self.recorder is not None:
+                self.recorder.add(*arguments)
+            reply(b"")
         elif operation == "profile":
-            if len(arguments) >= 4 and self.recorder is not None:
-                self.recorder.add(*arguments[:4])
-            elif self.recorder is not None and self._service.store.relies_on_listing():
+            if self.recorder is not None and self._service.store.relies_on_listing():
                 self.recorder.start()  # The profile's lookup reads the logs, which no prune may change afterwards.
             self._find_profile(arguments[0], reply)
         elif operation == "commit_result":

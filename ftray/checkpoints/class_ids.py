@@ -27,7 +27,7 @@ from xxhash import xxh3_64_hexdigest
 from ftray.checkpoints.fingerprint import SCALARS, class_name, encode_plain, find_by_name
 
 _MARKS = " marks"
-"""Ends the key of a class's marks. Earlier releases take the entry for a class that they do not find."""
+"""Ends the key of a class's marks."""
 _TEXT_OF_32 = b"\x8c\x20"
 _ID = re.compile(_TEXT_OF_32 + b"([0-9a-f]{32})")
 

@@ -10,7 +10,7 @@ call is named only when its inputs are known, after its arguments were pickled. 
 placeholder of the same size, whose place is then overwritten.
 
 Rejected: pickling the arguments after the call is named (the program may have changed them by then); a ticket outside
-of the pickle (workers of the previous release, and stored calls, have it among the arguments).
+of the pickle (stored calls have it among the arguments).
 """
 
 from __future__ import annotations

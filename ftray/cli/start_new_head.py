@@ -25,8 +25,7 @@ def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
             with ToolClient(endpoint, token, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as client:
                 answer = client.ask(Replicate())
         except ToolError as error:
-            remedy = "if it runs an earlier release, upgrade it first; then try again"
-            raise Failure(f"the head at {where} cannot accept another head: {error}", remedy) from None
+            raise Failure(f"the head at {where} cannot accept another head: {error}", "try again") from None
         except (OSError, FtrayError) as error:
             tried.append(f"{where}: {getattr(error, 'strerror', None) or error}")
             continue

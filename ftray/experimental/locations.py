@@ -177,7 +177,7 @@ def _ask_nodes(stored: dict[bytes, ObjectLocation], deadline_s: float) -> None:
 
 
 def _copies(node_id: str, endpoint: str, object_ids: list[bytes], deadline_s: float) -> Any:
-    """A node's reply. None if it gives none, or is of a release without this query."""
+    """A node's reply. None if it gives none."""
     limit_s = min(NODE_TIMEOUT_S, _left_s(deadline_s, f"node {node_id[:12]}"))
     try:
         query = GetObjectCopies(object_ids)

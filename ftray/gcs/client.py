@@ -37,7 +37,7 @@ from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
 from ftray.gcs.state import commands as c
-from ftray.gcs.state.commands import AnyCommand, decode_command, encode_command, late_form
+from ftray.gcs.state.commands import AnyCommand, encode_command
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
 from ftray.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
 from ftray.wire.reactor import Link, Reactor
@@ -486,10 +486,6 @@ class GcsClient:
         self._retries = 0
         self._sequence += 1
         sent = self._commands.popleft()
-        if result.code is Code.ENDED and (late := late_form(decode_command(sent.data))) is not None:
-            self._commands.appendleft(sent._replace(data=encode_command(late)))  # Later commands may depend on it.
-            self._send_command()
-            return
         self._send_command()
         self._call(sent.callback, result)
 

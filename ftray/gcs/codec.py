@@ -68,7 +68,7 @@ def decode_result(message: GcsResult, payload: bytes | bytearray) -> Result:
 
 
 def code_of(text: str) -> Code:
-    """The code of that name; `internal` for one that only a newer GCS knows."""
+    """The code of that name; `internal` for an invalid name."""
     try:
         return Code(text)
     except ValueError:

@@ -395,7 +395,7 @@ class HeadLinks:
     def _greet(self, probe: _Probe) -> None:
         if not probe.greeted:
             probe.greeted = True
-            probe.link.send(GcsHello(self._client_id, self._node_id, runs_durable=True, reports_loads=True))
+            probe.link.send(GcsHello(self._client_id, self._node_id))
 
     def _drop_probe(self, endpoint: str, reason: str) -> None:
         self._probes.pop(endpoint).link.close(reason)

@@ -47,7 +47,6 @@ from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsPing
 from ftray.wire.internal_errors import FailsAlone
 from ftray.wire.messages import GcsCommand, GcsHeartbeat, GcsHello, GcsRead, GcsUnwatch, GcsWatch, Message, NodeFenced
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
-from ftray.wire.releases import too_old
 from ftray.wire.tokens import VIEWER_REFUSAL
 
 log = logging.getLogger("ftray.gcs")
@@ -193,10 +192,6 @@ class GcsServer(FailsAlone):
                 self.serving.read_cached(link, client, message)
             case GcsCommand() | GcsRead() | GcsHeartbeat() | BundlesHeld() if not self._serves_everything:
                 pass  # the client has been redirected, and resends everything to the leader
-            case GcsCommand() if client.is_too_old:  # A node stops when its registration is refused.
-                self._reply(link, message.request, Result(Code.INVALID, too_old("it"), self.replica.state.revision))
-            case GcsHeartbeat() if client.is_too_old:
-                pass
             case GcsCommand():
                 self._on_command(link, client, message, payload)
             case GcsRead():
@@ -220,12 +215,7 @@ class GcsServer(FailsAlone):
             raise ProtocolError("a link to the GCS must begin with GcsHello and a client id")
         if len(message.client_id) > CLIENT_ID_BYTES_MAX:
             raise ProtocolError(f"a client id of {len(message.client_id)} bytes, more than {CLIENT_ID_BYTES_MAX}")
-        is_too_old = bool(message.node_id) and not message.reports_loads
-        if is_too_old and self.replica.state.store.node_alive(message.node_id):
-            # A refusal would stop it. This head may have been upgraded by mistake, and be about to end.
-            raise ProtocolError(too_old(f"node {message.node_id.hex()}"))
-        link.peer = Client(link, message.client_id, b"" if is_too_old else message.node_id)
-        link.peer.is_too_old = is_too_old
+        link.peer = Client(link, message.client_id, message.node_id)
         link.peer.is_unknown_node = bool(message.node_id) and self.replica.state.node(message.node_id) is None
         if self.heads is not None:
             link.send(self._role())

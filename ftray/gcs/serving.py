@@ -38,7 +38,6 @@ class Client:
 
     __slots__ = (
         "client_id",
-        "is_too_old",
         "is_unknown_node",
         "leaves",
         "node_id",
@@ -52,7 +51,6 @@ class Client:
     def __init__(self, link: Link, client_id: bytes, node_id: bytes) -> None:
         self.client_id = client_id
         self.node_id = node_id
-        self.is_too_old = False
         self.leaves = False
         """The node has declared itself dead. It is stopping and needs no fencing."""
         self.seen = -1

@@ -3,7 +3,7 @@
 Role: pure data. A *fault* has an id that every observer can derive by itself, and that travels with each loss and
 recovery it causes. Losses and their outcomes are *counted* events: those of one kind, fault and owner are merged.
 
-Rule: fields are only added, with defaults, and a reader tolerates unknown kinds: releases share the stored history.
+Rule: the heads store events, so fields are only added, with defaults, and a reader tolerates unknown kinds.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class Retention:
 
     def on_key(self, key: bytes, size_bytes: int | None) -> None:
         """A key was written, or deleted (None)."""
-        stream = key[:1] if key[:1] in LIMITS else PROCESSES  # A later release may have more streams.
+        stream = key[:1] if key[:1] in LIMITS else PROCESSES  # A key that is not ours must expire too.
         sizes = self._sizes[stream]
         self._totals[stream] += (size_bytes or 0) - sizes.pop(key, 0)
         if size_bytes is not None:

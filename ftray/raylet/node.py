@@ -222,7 +222,7 @@ class Node:
             on_fenced=lambda reason: events.on_fenced(reason),
         )
         exit_state = self.exit = ExitState(membership)
-        self._tokens = NodeTokens(reactor, info, gcs, raylet.clients, hosting, exit_state, spec.token_file)
+        self._tokens = NodeTokens(reactor, info, gcs, hosting, exit_state, spec.token_file)
         self._tokens.save()
         raylet.query_server.register_later(self._route_token_queries)
         orphaning = Orphaning(

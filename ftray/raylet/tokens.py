@@ -20,7 +20,6 @@ from ftray.gcs import token_steps
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state.namespaces import TOKEN_STEPS
 from ftray.gcs.state.tables import Change, KvRecord, Record, Table, kv_key
-from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.gcs_host import GcsHost
 from ftray.raylet.shutdown import ExitState
@@ -46,7 +45,6 @@ class NodeTokens:
         reactor: Reactor,
         info: NodeInfo,
         gcs: GcsClient,
-        clients: Clients,
         hosting: GcsHost | None,
         exit_state: ExitState,
         token_file: str | None,
@@ -54,7 +52,6 @@ class NodeTokens:
         self._reactor = reactor
         self._info = info
         self._gcs = gcs
-        self._clients = clients
         self._hosting = hosting
         self._exit = exit_state
         self._token_file = token_file
@@ -74,8 +71,7 @@ class NodeTokens:
             self._follow(query.arguments.record)
         if self._unsaved:
             raise ValueError(self._unsaved)
-        outdated = [client.pid for client in self._clients.by_id.values() if client.driver and not client.has_keyring]
-        query.reply({"step": self._reactor.keyring.read().step, "outdated_drivers": outdated})
+        query.reply({"step": self._reactor.keyring.read().step})
 
     def tidy(self) -> None:
         """Call it about once a second."""

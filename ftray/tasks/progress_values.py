@@ -3,7 +3,7 @@
 Role: pure. The bytes always describe all keys at one moment, so a retry never gets a mix of moments. They have one of
 two forms:
 
-- Without keys: a line with the basis in hex, and then the value. Release 0.2.0 reads and writes this form.
+- Without keys: a line with the basis in hex, and then the value. Release 0.2.0 has stored only this form.
 - With keys: `KEYED`, and then records, of which the last one of each key counts. A save may therefore append one record
   instead of sending the other keys again.
 

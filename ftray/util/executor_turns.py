@@ -25,7 +25,7 @@ REFUSED = b"\x00ftr: this call is not next \xa7\x1c\xe3\x58\x0b\x96\x4d\xf2"
 
 
 def in_turn(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps the worker side of a call. As a closure it is sent by value, so a worker of any release can run it."""
+    """Wraps the worker side of a call. Each worker gets its own copy of the closure, with its own last ticket."""
     last = [0]
 
     def call_in_turn(ticket: int, /, *args: Any, **kwargs: Any) -> Any:

@@ -274,7 +274,7 @@ class Queue:
         if self.actor is None:
             return
         if method == "give_back_batch":
-            if hasattr(self.actor, method):  # The previous release lacks it.
+            if hasattr(self.actor, method):  # A handle that an earlier release has stored lacks it.
                 self._giving_back += (unreported(self.actor.give_back_batch.remote(ref)),)
             return
         if self.durable:

@@ -170,7 +170,7 @@ class HandleEnd:
                 if not get(self.actor.open_channel.remote(path)):
                     return None
                 sock, _ = listener.accept()
-        except (AttributeError, FtrayError, OSError) as error:  # An actor of the previous release lacks the method.
+        except (AttributeError, FtrayError, OSError) as error:  # A handle that an earlier release stored lacks it.
             if raised_by_handler(error):
                 raise
             return None

@@ -24,8 +24,8 @@ ROLLBACK_FAILED = "its state could not be rolled back"
 """The start of the reason with which a durable actor's worker exits if it cannot rebuild its instance. Its raylet
 reports that as a failed load."""
 KEY_MARK = " [needs a newer ftray] idempotency_key="
-"""Joins a method's name and a call's idempotency key, in pushes and packed tasks. The previous release would drop a
-field of its own, and repeat the effect. This way it passes the key on, and as the callee it finds no such method."""
+"""Joins a method's name and a call's idempotency key, in pushes and packed tasks. Durable logs contain both, so the
+spelling cannot change."""
 _KEY = re.compile(b".{1,%d}" % TASK_ID_BYTES, re.DOTALL)
 
 

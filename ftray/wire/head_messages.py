@@ -17,10 +17,6 @@ class GcsHello(Message, tag=60):
 
     client_id: bytes
     node_id: bytes = b""
-    runs_durable: bool = False
-    """Always true, see `releases.py`."""
-    reports_loads: bool = False
-    """Always true, see `releases.py`."""
 
 
 class GcsCommand(Message, tag=61):

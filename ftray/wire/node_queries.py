@@ -243,9 +243,9 @@ class NodeTasks(Struct):
     rows: list[TaskRow]
     total: int
     counts: CountRows
-    wall_s: dict[str, float] = {}
+    wall_s: dict[str, float]
     """By function, the run time of all ended tasks. Only a query for no rows gets it."""
-    now_s: float = 0.0
+    now_s: float
     """The node's clock, by which its workers have noted their tasks' starts."""
 
 

@@ -28,8 +28,8 @@ class ProgressTurn(PeerQuery):
     keeper: tuple[bytes, str]
     """The keeper's id and endpoint."""
     saves: bool
-    digest: int = 0
-    """The hash of the value that a retry saves, which shows whether it has advanced. 0 if unknown."""
+    digest: int
+    """The hash of the value that a retry saves, which shows whether it has advanced; otherwise 0."""
 
 
 class PoolTurn(PeerQuery):
@@ -38,7 +38,7 @@ class PoolTurn(PeerQuery):
     what = "pool_turn"
     task_id: bytes
     keeper: tuple[bytes, str]
-    position: int = 0
+    position: int
     """The position of the batch among those of the call."""
 
 
@@ -61,13 +61,13 @@ class SaveProgress(PeerQuery):
     count: int
     data: bytes
     checkpoint: Checkpoint | None
-    call: str = ""
+    call: str
     """Names one of the user's calls in a batch (`worker/runtime/user_calls.py`); empty for the task itself."""
-    base: Rank = ()
+    base: Rank
     """If set, the parts are appended to the value of this rank."""
-    size_bytes: int = 0
-    """The size of all parts; 0 from release 0.2.0."""
-    arguments: dict[bytes, int] = {}
+    size_bytes: int
+    """The size of all parts."""
+    arguments: dict[bytes, int]
     """The digests of the reference arguments that the value was made from."""
 
 
@@ -79,7 +79,7 @@ class LoadProgress(PeerQuery):
     owner: tuple[bytes, str]
     index: int
     checkpoint: Checkpoint | None
-    call: str = ""
+    call: str
 
 
 class Part(Struct, array_like=True):
@@ -88,8 +88,6 @@ class Part(Struct, array_like=True):
     """0 if nothing is saved."""
     data: bytes = b""
     error: str = ""
-    knows_calls: bool = False
-    """False from a keeper of release 0.2.0, which ignores `call` and `base`."""
     job_may_restart: bool = False
     arguments: dict[bytes, int] = {}
     """The field of this name in `SaveProgress`."""

@@ -267,5 +267,3 @@ class LoneTask(Activity, total=False):
 
 class TokenStep(TypedDict):
     step: int
-    outdated_drivers: list[int]
-    """The process ids of the drivers whose release cannot follow a rotation."""

@@ -16,7 +16,6 @@ class ReplicaHello(Message, tag=230):
     address: str
     has_disk: bool
     leaving: bool
-    allows_peeks: bool = False
 
 
 class WatchCandidates(Message, tag=231):
@@ -73,8 +72,8 @@ class WriteState(Message, tag=235):
     rank: bytes
     serial: int
     to_disk: bool
-    size_bytes: int = 0
-    """The size of the state, so that a replica without room can refuse it before it arrives; 0 if unknown."""
+    size_bytes: int
+    """The size of the state, so that a replica without room can refuse it before it arrives."""
 
 
 class WriteAccepted(Message, tag=236):

@@ -2,7 +2,7 @@
 
 Role: pure. A task's owner is the authority on its state. It answers for unfinished tasks itself, and sends ended ones
 to its raylet in a `TaskReport`, so that they outlive it. Finished tasks travel and rest as columns; a row is built only
-for a query that selects it. The structures grow only by trailing fields.
+for a query that selects it.
 
 Rejected: events from the executing workers (they know neither whether an attempt counts nor the tasks that never ran);
 a row per finished task (building it costs a fifth of a small task).
@@ -249,13 +249,13 @@ class TaskReport(msgspec.Struct, array_like=True):
     finished: bytes
     """`FinishedTasks`, which the raylet stores without decoding."""
     failed: list[TaskRow]
-    useful_us: int = 0
-    repeated_us: int = 0
-    waits: list[tuple[float, float]] = []
+    useful_us: int
+    repeated_us: int
+    waits: list[tuple[float, float]]
     """`useful_us`, `repeated_us` and `waits` are the job's cost since the last report (`history/costs.py`). Waits are
     spans of Unix time."""
-    attempts: list[AttemptRow] = []
-    wall_us: dict[str, int] = {}
+    attempts: list[AttemptRow]
+    wall_us: dict[str, int]
     """By function, the run time of the tasks that have ended since the last report."""
 
 
@@ -268,7 +268,7 @@ class TaskQuery(msgspec.Struct):
     """Selects the tasks whose ids start with this."""
 
     def check(self) -> None:
-        """Raises ValueError for a limit that is out of range, or a key that this release does not know."""
+        """Raises ValueError for a limit that is out of range, or an unknown key."""
         check_limit(self.limit)
         if unknown := sorted({each.key for each in self.filters} - TASK_KEYS):
             raise ValueError(f"this node cannot filter tasks by {unknown[0]!r:.100}")

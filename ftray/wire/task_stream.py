@@ -48,8 +48,6 @@ class NodeStream(msgspec.Struct):
 
     spans: list[tuple[Key, list[Span]]]
     silent: list[str]
-    is_selected: bool = False
-    """The node has applied the query's period and jobs."""
 
 
 def merged(spans: list[Span], column_s: float) -> list[Span]:

@@ -96,7 +96,6 @@ class KeeperClient:
         peer = context.link.peer
         self._owner: Address = (peer.worker_id, peer.endpoint)
         self._is_owned_by_driver: bool = peer.is_driver
-        self._keepers_with_calls: set[Address] = set()
         self._task_name = context.function_name
         self._warns_of_restart = False
         self._base: Rank = ()
@@ -118,7 +117,7 @@ class KeeperClient:
                 turn = self._turn(keeper, saves=False)
         if (first := self._part(keeper, turn, 0)) is None:
             return None
-        if (self._call and not first.knows_calls) or not self._arguments.match(first.arguments):
+        if not self._arguments.match(first.arguments):
             return Values()
         data = bytearray(first.data)
         for index in range(1, first.count):
@@ -144,8 +143,6 @@ class KeeperClient:
         if (answer := self._ask_keeper(keeper, query)) is None:
             return None
         part = msgspec.msgpack.decode(answer, type=Part)
-        if part.knows_calls:
-            self._keepers_with_calls.add(keeper)
         self._warns_of_restart = part.job_may_restart
         if part.error:
             raise KeeperError(part.error)
@@ -163,11 +160,6 @@ class KeeperClient:
         digest = crc32(values.by_key[key], crc32(self._call.encode() + key)) if self._attempt else 0
         if (turn := self._turn(keeper, saves=True, digest=digest)) is None:
             return True
-        if self._call and keeper not in self._keepers_with_calls:
-            if self._part(keeper, turn, 0) is None:
-                return False
-            if keeper not in self._keepers_with_calls:
-                raise KeeperError("the driver runs ftray 0.2.0, which keeps none for batched calls. Upgrade the driver")
         if self._core.checkpoints is not None:
             from ftray.checkpoints.api.progress_evidence import commit_basis
 
@@ -175,7 +167,7 @@ class KeeperClient:
         if turn.checkpoint is None and self._warns_of_restart:
             self._warns_of_restart = False
             self.warn(f"{self._task_name} restart", LOST_AT_RESTART.format(self._task_name))
-        chunks = values.encode_change(key) if base and keeper in self._keepers_with_calls else None
+        chunks = values.encode_change(key) if base else None
         if chunks is None:
             base = ()
             chunks = values.encode()
@@ -184,9 +176,9 @@ class KeeperClient:
         count = -(-size_bytes // PART_BYTES)
         for index, part in enumerate(in_parts(chunks, PART_BYTES)):
             query = SaveProgress(
-                self._id(turn), self._owner, rank, index, count, part, turn.checkpoint, self._call, base, size_bytes
-            )
-            query.arguments = self._arguments.digests()
+                self._id(turn), self._owner, rank, index, count, part, turn.checkpoint, self._call, base, size_bytes,
+                self._arguments.digests(),
+            )  # fmt: skip
             answer = self._ask_keeper(keeper, query)
             if answer is None or answer == STALE_BASE:
                 return False
@@ -199,8 +191,7 @@ class KeeperClient:
         return True
 
     def warn(self, topic: str, text: str) -> None:
-        if self._ask(self._keeper(), ProgressWarning(topic, text)) is None:
-            self._core.progress_keeper.warn(topic, text)
+        self._ask(self._keeper(), ProgressWarning(topic, text))
 
     def _id(self, turn: Turn | None) -> bytes:
         return turn.batch_id if turn is not None and turn.batch_id else self._task_id
@@ -208,8 +199,6 @@ class KeeperClient:
     def _turn(self, keeper: Address, saves: bool, digest: int = 0) -> Turn | None:
         if self._is_in_pool:
             answer = self._ask(self._owner, PoolTurn(self._task_id, keeper, self._pool_position))
-            if answer is None and self._owner[0] not in self._core.peers.dead:
-                raise ProgressError("a pool of ftray 0.2.0 keeps no progress: upgrade the program that has created it")
         else:
             answer = self._ask(self._owner, ProgressTurn(self._task_id, self._attempt, keeper, saves, digest))
         return msgspec.msgpack.decode(answer, type=Turn) if answer else None

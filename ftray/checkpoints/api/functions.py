@@ -225,9 +225,9 @@ class Submitter:
                 verdicts,
                 checks_for(core, self._make_remote, source.site),
             )
-            if system.owns_interpreter:  # A driver of release 0.2.0 ignores the arguments after the name.
+            if system.owns_interpreter:
                 called = shared[0].tag, code.definitions, code.variables
-                self._checkpoints.requests.ask(self._job.driver, "profile", self._name, *called)
+                self._checkpoints.requests.ask(self._job.driver, "record_use", self._name, *called)
         evidence = source.name if self._version is None else b""
         self._function = Function(
             self._name,
@@ -403,7 +403,7 @@ class Runner:
     """The default serves pickles that earlier releases have stored."""
 
     site = b""
-    """The encoded site. It is empty if no call is traced, as when the submitter is of an earlier release."""
+    """The encoded site. It is empty if no call is traced, as in the pickles that earlier releases have stored."""
 
     _witness: Witness | None = None
     _source: Source | None = None

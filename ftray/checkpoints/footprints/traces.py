@@ -7,8 +7,7 @@ can tell from a task's id. A task that has touched no file and no actor sends no
 Rule: a footprint is sent only after the task's writes to durable actors have ended. Otherwise a result could be stored
 although its write is lost with this process.
 
-Rejected: a flag in the ticket (workers of the previous release would take it for a part of the name); a request
-for each footprint (short tasks would wait for their owner, and each would need a sync of its own).
+Rejected: a request for each footprint (short tasks would wait for their owner, and each would need a sync of its own).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ Every `CHECK_MS`, the callee reads the caller's record, and asks a live caller w
 | --- | --- |
 | restarts, does not answer, or will send the call | waits without a limit |
 | is dead or parked, or will never send the call | is refused |
-| may send the call, or is of a release that cannot say | is refused after `RESEND_WAIT_MS`, and told so |
+| may send the call | is refused after `RESEND_WAIT_MS`, and told so |
 
 A caller *may* send a call that left early, while it repeats the method that made the call. No evidence can tell whether
 the method will make the call again, and the method may itself be waiting for the successor's result.
@@ -115,13 +115,10 @@ class AwaitedResends:
         """Lists the keys before it reads the record, so that the record is not older than any of them."""
         awaiting = self._calls.awaiting_resend.items()
         keys = [key for key, calls in awaiting if calls[0].message.durable_caller == actor_id]
-        if not keys:
-            del self._callers[actor_id]
-        elif actor_id:
+        if keys:
             self._gcs.actor(actor_id, partial(self._on_record, actor_id, keys))
-        else:  # Version 0.2.0 does not name the caller.
-            self._on_answer(self._callers[actor_id], keys, None)
-            self._reactor.call_later(CHECK_MS, partial(self._check, actor_id))
+        else:
+            del self._callers[actor_id]
 
     def _on_record(self, actor_id: bytes, keys: list[CallKey], record: ActorRecord | None) -> None:
         if self._reactor.closed:
@@ -144,12 +141,12 @@ class AwaitedResends:
             self._runtime.flush()
 
     def _on_answer(self, caller: _Incarnation, keys: list[CallKey], answer: bytes | None) -> None:
-        """`answer` is None if the caller does not know the query."""
+        """`answer` is None if the link has closed."""
         caller.is_asked = False
-        if caller.worker_id in self._peers.dead or self._peers.has_crashed(caller.worker_id):
-            return  # Its record will name another incarnation.
+        if answer is None or caller.worker_id in self._peers.dead or self._peers.has_crashed(caller.worker_id):
+            return  # The next check asks again, perhaps another incarnation.
         now_ms = self._reactor.now_ms()
-        forecasts = dict(zip(keys, answer or b""))
+        forecasts = dict(zip(keys, answer))
         uncertain = [key for key in keys if forecasts.get(key) not in (Forecast.NEVER, Forecast.CERTAIN)]
         caller.uncertain_since_ms = {key: caller.uncertain_since_ms.get(key, now_ms) for key in uncertain}
         self._refuse([key for key in keys if forecasts.get(key) == Forecast.NEVER], LOST_WITH_CALLER)

@@ -5,7 +5,7 @@ their callers may not have received, how often single calls were running in a cr
 (`outgoing_calls.py`), a detached actor's saved values, the replies under idempotency keys (`keyed_replies.py`), and the
 entries of the state's `DurableDict`s. A record is a *snapshot* of all that, or the *change* since the previous record.
 Any prefix of the records restores a content in which a call has had its effect if and only if it has a stored reply, or
-its caller will never send it again. Records only grow by trailing fields, which an earlier release ignores.
+its caller will never send it again. Records only grow by trailing fields with defaults.
 
 A reply is stored under its call's key until the caller acknowledges it, reconnects without asking for it, or dies. So
 the size depends on the calls in flight, not on the calls made.
@@ -27,9 +27,7 @@ from ftray.ids import CallerId, CallKey
 from ftray.wire.messages import Ref
 
 VERSION = 2
-COMPATIBLE_VERSION = 1
-"""The format of a record without idempotency keys and entries. Earlier releases would lose both, so they must refuse
-other records."""
+"""Format 1 lacks the trailing fields for idempotency keys and entries."""
 LOG_BYTES_MIN = 256 << 10
 """Changes are appended until they exceed the content's own size by this much."""
 OVERHEAD_BYTES = 64
@@ -204,7 +202,7 @@ Stored = tuple[CallerId, bytes | Reply]
 class Record(msgspec.Struct, array_like=True):
     """The stored format. A snapshot is the change from nothing. `forgotten` applies before `replies`."""
 
-    version: int = COMPATIBLE_VERSION
+    version: int = VERSION
     state: bytes | None = None
     """A pickled state, which replaces the state and the calls of earlier records."""
     calls: list[LoggedCall] = []
@@ -349,7 +347,7 @@ class DurableLog:
                 record = _decode(data)
             except msgspec.MsgspecError as error:
                 raise ValueError(f"it is damaged, or was written by a later release ({error})") from None
-            if record.version not in (COMPATIBLE_VERSION, VERSION):
+            if not 1 <= record.version <= VERSION:
                 raise ValueError(f"it has format {record.version}, and this release reads up to {VERSION}")
             log._apply(record)
             log._appended_bytes = 0 if log._appended_bytes is None else log._appended_bytes + len(data)
@@ -464,7 +462,7 @@ class DurableLog:
             if len(data) <= room_bytes and self._appended_bytes <= size + LOG_BYTES_MIN:
                 return data, False
         self._appended_bytes = 0
-        whole = Record(COMPATIBLE_VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)
+        whole = Record(VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)
         whole.epoch = self.epoch
         if self.tables_changed or self.tables_bytes:
             self._take_tables(whole, True)
@@ -474,7 +472,5 @@ class DurableLog:
         self.tables_changed = False
         record.keyed = self.keyed.take(whole)
         record.entries = self.entries.take(whole)
-        if record.keyed or record.entries:
-            record.version = VERSION
         if whole or any(map(_changes_of, self._grouped)):
             record.tables = TableChanges(*[table.take(whole) for table in self._grouped])

@@ -268,7 +268,7 @@ class StateReplica:
         if not self._loading:
             info = self._info
             has_disk = self._files is not None
-            link.send(h.ReplicaHello(info.node_id, info.address, has_disk, self._status.draining, allows_peeks=True))
+            link.send(h.ReplicaHello(info.node_id, info.address, has_disk, self._status.draining))
 
     def announce_candidates(self) -> None:
         if self._watchers and (candidates := self._candidates()) != self._announced:

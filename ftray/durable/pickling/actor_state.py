@@ -9,7 +9,7 @@ Role: shell. Pickle's own protocol decides what is saved, so `__getstate__`, `__
 - Views, maps of files, sentinels and gradients are kept, and what cannot be kept gets a warning (`durable/`).
 - The entries of a `DurableDict` are separate pickles (`entry_rows.py`).
 
-Rule: the result is a standard pickle, which an earlier release loads too unless it has a `DurableDict`.
+Rule: the result is a standard pickle.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Rules
 - Some memory is saved by the state's own pickle, such as a bytearray. It is an *anchor*: views refer to it directly.
 
 Rejected: saving each view's base (it may be huge, and is unknown across libraries); a second pass over the state once
-the groups are known (twice the cost); a format of our own (nodes of earlier releases load these pickles too).
+the groups are known (twice the cost); a format of our own (it would need a loader of its own).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Builds reductions from the functions of the standard library, so that a node of an earlier release can load them.
+"""Builds reductions from the functions of the standard library, so that stored states contain few of our own names.
 
 Role: shell, a part of the state's pickler.
 """
@@ -13,7 +13,6 @@ from ftray.serialization.pickled_names import PICKLED_AS
 from ftray.serialization.reductions import Call
 
 _LOADERS = Call(import_module, PICKLED_AS["ftray.durable.pickling.actor_state"])
-_SECOND_ARGUMENT = Call(getattr, {}, "get")
 
 
 class Reduced:
@@ -43,5 +42,5 @@ def followed_by(reduced: Any, value: Any, steps: list[Call]) -> tuple[Any, ...]:
 
 
 def loaded_by(loader: str, key: tuple[Any, ...], default: Any) -> tuple[Any, ...]:
-    """Loads as `loader(key, default)` of `actor_state.py`, or as `default` in a release without that function."""
-    return operator.call, (Call(getattr, _LOADERS, loader, _SECOND_ARGUMENT), key, default)
+    """Loads as `loader(key, default)` of `actor_state.py`, which imports the callers of this function."""
+    return operator.call, (Call(getattr, _LOADERS, loader), key, default)

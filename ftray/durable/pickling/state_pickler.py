@@ -33,7 +33,7 @@ from ftray.serialization.reductions import PROTOCOL, Call
 Reducer = Callable[[Any], Any]
 
 SET_LAYOUTS = b"set layouts"
-"""The prefix of a second pickle (`set_layouts.py`), which an earlier release ignores."""
+"""The prefix of a second pickle (`set_layouts.py`)."""
 NEW_SET = pickle.EMPTY_SET + pickle.MEMOIZE
 """Every pickle with a set has these bytes."""
 _STORE = pickle.MEMOIZE + pickle.POP

@@ -7,7 +7,6 @@ Rules
 - One membership change runs at a time. Its remaining steps (promote a learner that has caught up, remove the head it
   replaces) follow from the table, so the next leader continues it.
 - A leader does not remove itself: it transfers leadership, and its successor removes it.
-- A command is rejected if a member's ftray is too old to read it, since that member would stop.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
 from ftray.gcs.raft.pending_requests import UNKNOWN, PendingRequests
 from ftray.gcs.raft.snapshots import Sender
 from ftray.gcs.raft.timeouts import Timeouts
-from ftray.gcs.state.commands import AnyCommand, decode_command, edition_of
+from ftray.gcs.state.commands import AnyCommand, decode_command
 from ftray.gcs.state.requests import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.sessions import checksum_of
 from ftray.gcs.state.state import GcsState
@@ -57,10 +56,8 @@ class LeaderRole:
         state: Callable[[], GcsState],
         follow_table: Callable[[], None],
         value_bytes_max: int,
-        older_than: Callable[[int], list[str]],
         timeouts: Timeouts,
     ) -> None:
-        """`older_than` lists the heads that can't read commands of an edition."""
         self.stopping = False
         """The replica is about to stop."""
         self._endpoint = endpoint
@@ -72,7 +69,6 @@ class LeaderRole:
         self._state = state
         self._follow_table = follow_table
         self._value_bytes_max = value_bytes_max
-        self._older_than = older_than
         self._rounds: dict[bytes, int] = {}
         """The latest round that each peer has acknowledged in this term."""
         self._led_term = -1
@@ -115,7 +111,7 @@ class LeaderRole:
                 pending.answer(reply, Code.NOT_LEADER, "this head does not lead the cluster")
             return
         for request, reply in pending.take_requests():
-            checked = check_request(request, self._state(), self._value_bytes_max, self._check_edition)
+            checked = check_request(request, self._state(), self._value_bytes_max)
             if isinstance(checked, Result):
                 pending.queue_result(reply, checked)
             else:
@@ -143,18 +139,6 @@ class LeaderRole:
         placed = self._engine.append(_MEMBERSHIP + membership.encode_table(members))
         self._follow_table()
         return placed
-
-    def _check_edition(self, command: AnyCommand) -> Result | None:
-        """Rejects a command that another head could not read."""
-        edition = edition_of(command)
-        if edition > 1 and (older := self._older_than(edition)):
-            return Result(
-                Code.UNAVAILABLE,
-                f"{type(command).__name__} needs a newer ftray than {', '.join(older)} may run. It was rejected, "
-                "because those heads would stop. Start them with this version, or remove those that are gone",
-                self._state().revision,
-            )
-        return None
 
     def on_ack(self, peer: bytes, ack: m.Ack | m.SnapshotAck, now_ms: float) -> None:
         """Handles a member's acknowledgement. One from another term does not count."""

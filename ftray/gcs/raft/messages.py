@@ -23,7 +23,6 @@ from ftray.gcs.raft.membership import Member
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
 """The first byte of an entry's command; the numbers are the library's."""
-PEER_VERSION = 1
 NUMBER_MAX = (1 << 62) - 1
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
@@ -37,7 +36,6 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="kind"):
 class Hello(_Message, frozen=True, tag=0):
     """First on every link, and again when the table has changed."""
 
-    version: int
     cluster_id: bytes
     replica_id: bytes
     endpoint: str
@@ -56,8 +54,6 @@ class Hello(_Message, frozen=True, tag=0):
     term: Number = 0
     last_index: Number = 0
     """The last entry of the sender's log."""
-    edition: Number = 1
-    """The command edition that the sender can read (`gcs/state/commands.py`)."""
 
 
 class Refused(_Message, frozen=True, tag=1):

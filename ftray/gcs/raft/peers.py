@@ -30,9 +30,8 @@ import msgspec
 
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import Member, Table, find, show
-from ftray.gcs.raft.messages import PEER_VERSION, Hello, PeerMessage, Refused, TermMessage
+from ftray.gcs.raft.messages import Hello, PeerMessage, Refused, TermMessage
 from ftray.gcs.raft.rollback_detection import RollbackDetector
-from ftray.gcs.state import commands
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.log import RaftLog
@@ -99,8 +98,6 @@ class Peers:
         self._links: dict[Link, _Peer] = {}
         self._by_id: dict[bytes, Link] = {}
         self._rollbacks = RollbackDetector(raft_log)
-        self._editions: dict[bytes, int] = {}
-        """The command edition that each head last reported."""
         self.refusals: dict[str, str] = {}
         """By endpoint, why that head refused this one, or was refused."""
 
@@ -122,14 +119,6 @@ class Peers:
         if message is not None:
             self._rollbacks.on_message(peer.hello.replica_id, message)
         return peer.hello
-
-    def older_than(self, edition: int) -> list[str]:
-        """Endpoints of the other members that can't read commands of that edition, or have not said that they can."""
-        return [
-            member.endpoint
-            for member in self._log.members
-            if member.replica_id != self.me and self._editions.get(member.replica_id, 1) < edition
-        ]
 
     @property
     def connected(self) -> list[bytes]:
@@ -189,14 +178,7 @@ class Peers:
         peer = self._links.get(link)
         if peer is None:
             return
-        if hello.version != PEER_VERSION:
-            peer.hello = hello
-            self._refuse(
-                link,
-                f"{hello.endpoint} speaks version {hello.version} of the heads' protocol, {self._endpoint} "
-                f"{PEER_VERSION}: install the same version of ftray on both",
-            )
-        elif hello.cluster_id != self._cluster_id:
+        if hello.cluster_id != self._cluster_id:
             peer.hello = hello
             self._refuse(
                 link,
@@ -210,7 +192,6 @@ class Peers:
             self._refuse(link, reason, forgot=True)
         elif self._keep(link, peer, hello):
             self._rollbacks.on_hello(hello)
-            self._editions[hello.replica_id] = hello.edition
             peer.hello = hello
             if not self._log.active:
                 self._form(hello, link)
@@ -376,7 +357,6 @@ class Peers:
     def _hello(self) -> Hello:
         raft_log = self._log
         return Hello(
-            PEER_VERSION,
             self._cluster_id,
             self.me,
             self._endpoint,
@@ -388,7 +368,6 @@ class Peers:
             self._joining and find(raft_log.members, self.me) is None,
             raft_log.term,
             raft_log[-1][1] if len(raft_log) else 0,
-            commands.EDITION,
         )
 
 

@@ -573,7 +573,6 @@ class RaftReplica:
                 lambda: self.state,
                 self._follow_table,
                 self.value_bytes_max,
-                self._peers.older_than,
                 self._timeouts,
             )
             self._leader_role.stopping = self._resigning

@@ -3,9 +3,8 @@
 Role: pure data. A command is one byte of format version and a MessagePack array that starts with the command's tag. A
 retired tag is never reused. Tags 50 to 59 are for placement groups.
 
-Rules: a new command raises `EDITION`. A field never changes its meaning, and adding one raises `COMMAND_VERSION`: a
-replica that ignored the field would diverge. Unknown fields are therefore rejected, not skipped. Reads are not
-commands. A command carries no randomness, and no clock reading that decides anything.
+Rules: journals contain commands, so a command never changes its fields or its meaning. Unknown fields are rejected, not
+skipped. Reads are not commands. A command carries no randomness, and no clock reading that decides anything.
 
 Rejected: pickle (executes its input); names instead of integer tags (each actor and each export writes commands to
 disk); one struct with optional fields (it would not show which belong together).
@@ -20,13 +19,6 @@ from ftray.gcs.state.namespaces import Namespace
 from ftray.wire.placement import LabelRule, Where
 
 COMMAND_VERSION = 1
-EDITION = 4
-"""The version of the command set; later editions add commands.
-
-Heads exchange it. The leader rejects a command that any head lacks, since an unreadable log entry stops a head.
-"""
-EDITIONS: dict[int, int] = {}
-"""By tag: the edition that introduced a command, if the previous release lacks it."""
 
 
 class DeathCauseRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -308,7 +300,8 @@ class RegisterRestoredActor(RegisterActor, frozen=True, tag=45):
 
 
 class RegisterLateActor(RegisterActor, frozen=True, tag=47):
-    """`RegisterActor` for a detached actor of a job that has finished, but still has live actors."""
+    """The `RegisterActor` that programs send. A job that has finished may still create a detached actor with it, as
+    long as it has live actors."""
 
     where: Where | None = None
 
@@ -354,7 +347,7 @@ class CreateGroupWhere(CreateGroup, frozen=True, tag=58):
 
 
 class CreateLateGroup(CreateGroupWhere, frozen=True, tag=59):
-    """`CreateGroup` for a detached group of a job that has finished, but still has live actors."""
+    """The `CreateGroup` that programs send. It is accepted like `RegisterLateActor`."""
 
 
 class GroupPlacing(Command, frozen=True, tag=51):
@@ -508,9 +501,7 @@ def _explained(body: memoryview, error: Exception) -> CommandError:
         return CommandError(f"a command that is not valid MessagePack ({error})")
     tag = plain[0] if isinstance(plain, list) and plain else None
     if isinstance(tag, int) and tag not in COMMAND_NAMES:
-        return UnknownCommandError(
-            f"a command of the unknown type {tag}: the sender is newer than this process; upgrade the head nodes first"
-        )
+        return UnknownCommandError(f"a command of the unknown type {tag}")
     name = COMMAND_NAMES.get(tag, "?") if isinstance(tag, int) else "?"
     return CommandError(f"a malformed command ({name}: {error})")
 
@@ -519,22 +510,6 @@ def _tag(kind: type) -> int:
     tag = kind.__struct_config__.tag  # type: ignore[attr-defined]  # set by msgspec on each struct
     assert isinstance(tag, int)
     return tag
-
-
-def late_form(command: AnyCommand) -> AnyCommand | None:
-    """The form of a request for a job that has finished, if there is one. It comes second, since not all heads know
-    it."""
-    fields = msgspec.structs.asdict(command)
-    if type(command) in (RegisterActor, RegisterActorWhere) and fields["detached"]:
-        return RegisterLateActor(**fields)
-    if type(command) in (CreateGroup, CreateGroupWhere) and fields["detached"]:
-        return CreateLateGroup(**{"where": [()] * len(fields["bundles"]), **fields})
-    return None
-
-
-def edition_of(command: AnyCommand) -> int:
-    """The edition that a head needs for this command; 1 if any head has it."""
-    return EDITIONS.get(_tag(type(command)), 1)
 
 
 COMMAND_NAMES: dict[int, str] = {_tag(kind): kind.__name__ for kind in AnyCommand.__args__}

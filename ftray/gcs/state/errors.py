@@ -18,7 +18,7 @@ class CommandError(GcsError):
 
 
 class UnknownCommandError(CommandError):
-    """The command's type is not known here: the sender is newer than this process, or the bytes are foreign."""
+    """The command's type is not known here: a later release has written it, or the bytes are foreign."""
 
 
 class CommandVersionError(CommandError):

@@ -5,12 +5,12 @@ what a restore does with them. The cleanup in `job_keys.py` and the plan in `adm
 from here, and the table in docs/internals/gcs.md is generated from it.
 
 Rules
-- A stored name never changes, since journals, backups and nodes of the previous release contain it. A new format gets a
-  new name with a higher number at its end.
+- A stored name never changes, since journals and backups contain it. A new format gets a new name with a higher number
+  at its end.
 - Commands and reads take a `Namespace`, and only this module makes one for a real cluster.
-- The GCS itself accepts any name, because a client may be of a later release.
-- `GcsState.apply` acts on `Lifetime.ACTOR`, and must give the same state in all releases that share a cluster. So only
-  a new command may give another namespace that lifetime.
+- The GCS itself accepts any name, because a journal may contain names that are no longer in use.
+- `GcsState.apply` acts on `Lifetime.ACTOR`, and the replay of an old journal must give the same state. So only a new
+  command may give another namespace that lifetime.
 
 The classes of values belong to higher layers, so entries name them as text, and a test resolves those names.
 """

@@ -6,7 +6,6 @@ Role: pure.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import msgspec
 
@@ -41,10 +40,8 @@ def _resources_in(command: AnyCommand) -> list[dict[str, float]]:
     return command.bundles if isinstance(command, CreateGroup) else []
 
 
-def check_request(
-    request: Request, state: GcsState, value_bytes_max: int, veto: Callable[[AnyCommand], Result | None] | None = None
-) -> AnyCommand | Result:
-    """The decoded command, or its result if it must not be written. `veto` may reject a valid command."""
+def check_request(request: Request, state: GcsState, value_bytes_max: int) -> AnyCommand | Result:
+    """The decoded command, or its result if it must not be written."""
     known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
     if known is not None:
         return known
@@ -52,8 +49,6 @@ def check_request(
         command = decode_command(request.command)
     except CommandError as error:
         return Result(Code.INVALID, str(error), state.revision)
-    if veto is not None and (vetoed := veto(command)) is not None:
-        return vetoed
     if any(AMOUNT_MAX < amount < math.inf for each in _resources_in(command) for amount in each.values()):
         return Result(Code.INVALID, "the amount of a resource is too large (the limit is 2**60)", state.revision)
     refused = admit(command, value_bytes_max, len(request.command)) or admit_to(state.store, command)

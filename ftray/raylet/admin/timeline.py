@@ -124,4 +124,4 @@ class Timeline:
         for pid, (kind, start_s, end_s, name, task_id) in pauses:
             stream.add((self._node_id, pid, kind), start_s, end_s, name, task_id)
         silent = [f"worker {each.pid}: {each.error}" for each in replies if each.error == BUSY]
-        return NodeStream(stream.merge(), silent, is_selected=True)
+        return NodeStream(stream.merge(), silent)

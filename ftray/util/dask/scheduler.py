@@ -26,7 +26,6 @@ from dask.diagnostics.progress import ProgressBar
 from dask.utils import key_split
 
 from ftray.api.cancel import cancel
-from ftray.api.cluster.admin_access import session_connection
 from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
@@ -44,7 +43,6 @@ from ftray.util.dask.inner_calls import is_lazy_partition, with_separate_calls
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
-from ftray.wire.node_queries import GetRelease
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.user_calls import run_separately
 
@@ -53,7 +51,6 @@ WATCH_MAX = 256
 NOTE = "in the Dask task "
 RECHUNK_THRESHOLD = 64
 """Dask rechunks in one pass up to this many pieces for each block. A piece costs little here, and a pass may spill."""
-RELEASE_TIMEOUT_S = 2.0
 
 
 def ftray_dask_get(
@@ -179,20 +176,12 @@ def _fuse(
     if dask.config.get("optimization.fuse.active", None) is False or options.get("timeout_s"):
         return
     stages = frame_writers(graph) if dask.config.get("ftray.pack-shuffles", True) else []
-    packs = bool(stages) and not _has_previous_release()
-    if packs:
+    if stages:
         pack_shuffles(graph, stages, wanted)
-    tasks = (key for key, node in graph.items() if may_fuse(key, node) and (packs or node.shuffle is None))
+    tasks = (key for key, node in graph.items() if may_fuse(key, node) and (stages or node.shuffle is None))
     kinds = {key: id(annotated.get(key)) for key in tasks if not annotated.get(key, {}).get("timeout_s")}
     if len(kinds) > 1:
         fuse(graph, wanted, kinds, cluster_resources().get("CPU", 0.0))
-
-
-def _has_previous_release() -> bool:
-    """Whether a node may run the previous release, which refuses this query and cannot read packed rows."""
-    queries = [(node["Endpoint"], GetRelease()) for node in nodes() if node["Alive"]]
-    with session_connection(get_core()) as connection:
-        return any(reply.error for reply in connection.ask(queries, RELEASE_TIMEOUT_S))
 
 
 def _check_disk_shuffles(stores: list[Key]) -> None:

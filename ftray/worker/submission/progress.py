@@ -115,7 +115,7 @@ class _Value(Saved[StoredPart]):
         """Stores a wanted part, and returns whether a new value has taken effect. Raises OSError."""
         if query.index == 0:
             self._release_staging()
-            size_bytes = max(1, query.size_bytes or query.count * len(query.data))
+            size_bytes = max(1, query.size_bytes)
             self._staging = self._space.reserve(size_bytes, () if query.base else self._segments)
         assert self._staging is not None
         try:
@@ -230,8 +230,8 @@ class ProgressKeeper:
                 value.has_read_file = True
             data = value.parts[query.index]() if query.index < len(value.parts) else b""
         except OSError as error:
-            return encode(Part(error=str(error), knows_calls=True))
-        part = Part(value.rank, len(value.parts), data, knows_calls=True, job_may_restart=self.job_may_restart)
+            return encode(Part(error=str(error)))
+        part = Part(value.rank, len(value.parts), data, job_may_restart=self.job_may_restart)
         part.arguments = value.arguments
         return encode(part)
 

@@ -31,7 +31,6 @@ from ftray.exceptions import (
     RuntimeEnvSetupError,
     SerializationError,
 )
-from ftray.gcs.state import commands
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.actor_export import ActorExport
@@ -332,19 +331,6 @@ def test_an_export_has_every_answered_call_and_disturbs_none(cluster, tmp_path):
     for answered in (0, 20, 49):
         assert get(totals[answered]) <= export(cluster, ledger).state["total"] <= 1050
     assert get(ledger.where.remote()) == process
-
-
-@pytest.mark.slow
-@simulated(nodes=1, heads=3, driver_on_head=False)
-def test_the_state_is_kept_while_the_heads_refuse_to_record_a_failed_load(cluster, tmp_path):
-    ledger = new_ledger(tmp_path, max_restarts=1)
-    commands.EDITIONS[42] = commands.EDITION + 1  # The body runs in a process of its own.
-    crash(cluster, ledger, tmp_path)
-    total = ledger.add.remote(1)
-    assert ftray.wait([total], timeout=40.0)[0] == []
-    (tmp_path / "trouble").unlink()
-    del commands.EDITIONS[42]
-    assert get(total) == 1001
 
 
 def survive_random_faults(cluster, tmp_path):

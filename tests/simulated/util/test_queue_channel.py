@@ -432,20 +432,10 @@ def test_a_durable_actor_uses_no_channel(cluster):
 
 @pytest.mark.heavy
 @one_node
-def test_an_actor_of_the_previous_release_is_served_by_calls(cluster):
+def test_a_handle_that_an_earlier_release_has_stored_makes_calls(cluster):
     routes = Routes()
     del queue_module._QueueActor.open_channel
     queue = Queue(actor_options=here())
-    pass_items(queue)
-    assert_only_calls(routes)
-
-
-@pytest.mark.heavy
-@one_node
-def test_a_new_handle_of_an_actor_on_a_node_of_the_previous_release_makes_calls(cluster):
-    routes = Routes()
-    queue = Queue(actor_options=here())
-    del queue_module._QueueActor.open_channel  # The handle knows the method, but the actor's process does not.
     pass_items(queue)
     assert_only_calls(routes)
 

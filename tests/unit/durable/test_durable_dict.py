@@ -21,7 +21,6 @@ import pandas as pd
 import pytest
 from support.durable_dicts import BYTES_MAX, SavedActor
 
-from ftray.durable.log.records import COMPATIBLE_VERSION, VERSION
 from ftray.exceptions import SerializationError
 from ftray.serialization.codec import deserialize, serialize
 from ftray.util import DurableDict
@@ -186,11 +185,6 @@ def test_errors_name_the_entry_or_the_limit():
         committed(values=DurableDict(key=SimpleNamespace(lock=threading.Lock())))
     with pytest.raises(SerializationError, match="over the limit"):
         committed(values=DurableDict((key, bytes(BYTES_MAX // 2)) for key in range(5)))
-
-
-def test_only_a_record_with_entries_has_the_new_format():
-    versions = [msgspec.msgpack.decode(committed(values=cls(a=1)).records[0])[0] for cls in (dict, DurableDict)]
-    assert versions == [COMPATIBLE_VERSION, VERSION]
 
 
 def test_outside_an_actor_it_is_an_ordinary_mapping():

@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.lib.stride_tricks import sliding_window_view
 
-from ftray.durable.pickling import actor_state
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.serialization.codec import deserialize, serialize
 
@@ -203,16 +202,6 @@ def test_a_state_that_only_plain_pickle_can_save_goes_on_with_a_warning(caplog):
     assert np.shares_memory(loaded.tagged, loaded.part)
     (message,) = caplog.messages
     assert "self.tagged loses its attributes" in message
-
-
-def test_a_release_without_the_loaders_reads_the_state(tmp_path, monkeypatch):
-    flat = np.zeros(4)
-    mapped = np.memmap(tmp_path / "data", "f8", "w+", shape=(2,))
-    data, _ = StateCodec(State, 1 << 20).dump([flat, flat[2:], mapped, MARK])
-    monkeypatch.delattr(actor_state, "load_map")
-    monkeypatch.delattr(actor_state, "load_sentinel")
-    flat, part, mapped, mark = StateCodec(State, 0).load(data)
-    assert np.shares_memory(flat, part) and mapped.tolist() == [0, 0] and type(mark) is object
 
 
 def test_states_of_release_5f46064_load():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftray.durable.log.outgoing_calls import OutgoingCalls
 from ftray.durable.log.records import DurableLog, Source, SourceKind
-from ftray.durable.log.similarity import Similarity, as_input, compare
+from ftray.durable.log.similarity import Similarity, compare
 
 RECORD_OF_5331CEC = bytes.fromhex(
     "9901c40173909080808096808081c4036b657997c4056163746f72a4706f7374a6422e706f737401c40461726773930001029392c40172c406"
@@ -31,8 +31,3 @@ def test_a_record_without_sources_tells_puts_and_borrowed_objects_apart():
     assert similarity_of(PUT, PUT, FIXED) is Similarity.DIFFERENT
     assert similarity_of(RESULT, Source(b"new put", SourceKind.PUT, b"other"), FIXED) is Similarity.DIFFERENT
     assert similarity_of(RESULT, PUT, Source(b"other")) is Similarity.DIFFERENT
-
-
-def test_the_previous_release_finds_the_digests_that_it_would_have_written():
-    (early,) = DurableLog.restore([RECORD_OF_5331CEC]).early.items.values()
-    assert [as_input(source)[1] for source in (RESULT, PUT, FIXED)] == [digest for _, digest in early.inputs]

@@ -44,7 +44,7 @@ BAD: dict[str, tuple[bytes, Code, str]] = {
     "nothing": (b"", Code.INVALID, "empty command"),
     "a version and nothing": (VERSION, Code.INVALID, "not valid MessagePack"),
     "a newer version": (bytes([COMMAND_VERSION + 1]) + PUT[1:], Code.INVALID, "same version of ftray on all nodes"),
-    "an unknown type": (packed(999, b"x"), Code.INVALID, "unknown type 999.*upgrade the head"),
+    "an unknown type": (packed(999, b"x"), Code.INVALID, "unknown type 999"),
     "no type": (packed(), Code.INVALID, "malformed|not valid"),
     "a type that is a list": (packed([20], "ns", b"k"), Code.INVALID, "malformed"),
     "no array": (VERSION + msgspec.msgpack.encode({"a": 1}), Code.INVALID, "malformed"),
@@ -134,7 +134,7 @@ def test_an_invalid_command_is_answered_and_the_client_continues(served: Any) ->
 
 
 def test_an_undecodable_command_is_not_written(served: Any) -> None:
-    """A command that an older head could not read must not reach it through the log."""
+    """A command in the log that cannot be read would stop every head."""
     client = RawClient(served)
     answers(client)
     log_end = (lambda: served.replica._index) if hasattr(served.replica, "_index") else (

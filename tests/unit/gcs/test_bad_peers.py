@@ -125,7 +125,7 @@ def test_two_processes_with_one_identity_are_reported() -> None:
 
 
 def hello(boot: int, term: int = 0, last: int = 0, replica_id: bytes = b"x" * 16) -> m.Hello:
-    return m.Hello(m.PEER_VERSION, CLUSTER, replica_id, "x:1", boot, (), (), 0, True, False, term, last)
+    return m.Hello(CLUSTER, replica_id, "x:1", boot, (), (), 0, True, False, term, last)
 
 
 def test_a_head_detects_the_rollback_of_a_peers_disk() -> None:
@@ -207,21 +207,21 @@ def test_out_of_range_fields_make_a_message_invalid(body: bytes) -> None:
         m.decode(zlib.crc32(body).to_bytes(4, "little") + body)
 
 
-def test_heads_of_different_versions_refuse_each_other_and_log_it_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_heads_of_different_clusters_refuse_each_other_and_log_it_once(caplog: pytest.LogCaptureFixture) -> None:
     world = made()
     follower = a_follower(world)
     assert follower.replica is not None
     peers = follower.replica._peers
-    newer = m.Hello(m.PEER_VERSION + 1, CLUSTER, b"x" * 16, "new:1", 1, (), (), 0, True, False)
+    foreign = m.Hello(b"D" * 16, b"x" * 16, "new:1", 1, (), (), 0, True, False)
     with caplog.at_level(logging.WARNING, "ftray.gcs"):
         for link in ("one", "two", "three"):
             follower.replica.link_opened(link, False)
-            follower.replica.link_message(link, m.encode(newer))
+            follower.replica.link_message(link, m.encode(foreign))
             peers.opened(link, False)
-            peers.on_hello(link, newer)
+            peers.on_hello(link, foreign)
     said = [record.getMessage() for record in caplog.records]
-    assert len(said) == 1 and "install the same version of ftray on both" in said[0]
-    assert "install the same version" in follower.replica.status()["refusals"]["new:1"]
+    assert len(said) == 1 and "belongs to cluster 4444" in said[0]
+    assert "belongs to cluster 4444" in follower.replica.status()["refusals"]["new:1"]
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])

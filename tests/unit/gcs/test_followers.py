@@ -39,7 +39,7 @@ class Raw:
         world.client_reactors.append(self.reactor)
         self.told = Recorder()
         self.link = self.reactor.connect(head.endpoint, ROLE_GCS, self.told)
-        self.say(m.GcsHello(b"raw", node_id, reports_loads=True))
+        self.say(m.GcsHello(b"raw", node_id))
 
     def say(self, message: m.Message) -> None:
         self.link.send(message)

@@ -6,7 +6,6 @@ import pickle
 import sys
 import types
 
-import msgspec
 import pytest
 from support.gcs.gcs_states import CAUSE, DRIVER, JOB, N1, A, B, Gcs
 
@@ -53,11 +52,6 @@ def test_only_failed_loads_in_a_row_park_an_actor_and_none_spends_a_restart():
     assert place(gcs).code is Code.ILLEGAL and not gcs.do(c.ActorUnschedulable(A, actor.incarnation, "")).ok
     assert GcsState.restore(gcs.state.snapshot(), None).named_actor("ns", "name") == actor
     assert gcs.do(c.RestartActor(A)).ok and not fail_loads(gcs, LOADS_MAX - 1).parked
-
-
-def test_the_previous_release_can_decode_a_parked_record():
-    fields = msgspec.msgpack.decode(msgspec.msgpack.encode(fail_loads(registered(), LOADS_MAX)))
-    assert (fields[12], fields[19]) == (4, "creation_failed")  # RESTARTING, and a kind that it knows
 
 
 def test_new_code_moves_a_detached_actor_and_the_keys_it_needs_to_the_new_job():

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import zlib
 from functools import partial
 
-import msgspec
 import pytest
 from support.gcs.raft_steps import behind, followers, learner_of, made, short_logs, tell
 from support.gcs.raft_world import Disk, Host, World
@@ -18,7 +16,6 @@ from ftray.gcs.raft.leadership_transfer import LeadershipTransfer
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.membership import Member
 from ftray.gcs.raft.messages import MEMBERSHIP
-from ftray.gcs.state import commands
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Code, Result
@@ -371,47 +368,3 @@ def test_a_transfer_is_answered_when_no_head_takes_over() -> None:
     replica = next(host.replica for host in world.hosts.values() if host.replica is not None and host.engine.leads)
     replica.close()
     assert [result.code for result in results] == [Code.NOT_LEADER]
-
-
-def test_a_command_that_an_older_head_cannot_read_is_refused_until_all_are_upgraded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """It would stop that head, and with it perhaps the majority."""
-    world = made()
-    tag = KvPut.__struct_config__.tag
-    newer = commands.EDITION + 1
-    monkeypatch.setitem(commands.EDITIONS, tag, newer)
-    monkeypatch.setattr(commands, "EDITION", newer)
-    leader, (first, second) = world.leader(), followers(world)
-
-    def put(key: bytes) -> Result:
-        results = world.put(world.leader(), key)
-        world.run(300)
-        return results[0]
-
-    first.crash()
-    first.start()
-    world.run(300)
-    refused = put(b"a")
-    assert refused.code is Code.UNAVAILABLE and second.endpoint in refused.message and "newer ftray" in refused.message
-    assert first.endpoint not in refused.message and not any(world.has(host, b"a") for host in (leader, first, second))
-    second.crash()
-    assert put(b"b").code is Code.UNAVAILABLE  # its latest hello determines the editions that it can read
-    second.start()
-    world.run(300)
-    assert put(b"c").ok
-    world.converge()
-    assert not world.stops
-
-
-def test_each_command_that_is_added_has_an_edition() -> None:
-    previous = {1, 2, 3, 10, 11, *range(20, 25), *range(30, 48), *range(50, 60), 90}
-    assert set(commands.COMMAND_NAMES) == previous | set(commands.EDITIONS)
-    assert max(commands.EDITIONS.values(), default=4) == commands.EDITION
-
-
-def test_a_hello_may_have_fields_of_a_later_release() -> None:
-    hello = m.Hello(m.PEER_VERSION, b"C" * 16, b"x" * 16, "x:1", 1, (), (), 0, True, False, 5, 6, 7)
-    body = msgspec.msgpack.decode(m.encode(hello)[4:])
-    data = msgspec.msgpack.encode([*body, "of a later version"])
-    assert m.decode(zlib.crc32(data).to_bytes(4, "little") + data) == hello

@@ -12,7 +12,7 @@ from support.gcs.raft_world import CLUSTER, Disk, MemoryJournal
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.membership import Member, Table
-from ftray.gcs.raft.messages import PEER_VERSION, Hello, Refused
+from ftray.gcs.raft.messages import Hello, Refused
 from ftray.gcs.raft.peers import Peers, check_heads
 
 HEADS = ("a:1", "b:1", "c:1")
@@ -55,7 +55,7 @@ def test_a_head_that_was_being_added_when_the_leader_fell_can_be_added_again() -
     peers.start()
     peers.opened("link", dialled=True)
     table = (*MEMBERS, NEW)
-    peers.on_hello("link", Hello(PEER_VERSION, CLUSTER, b"n" * 16, "c:1", 2, HEADS, table, 9, True, False))
+    peers.on_hello("link", Hello(CLUSTER, b"n" * 16, "c:1", 2, HEADS, table, 9, True, False))
     assert peers.guests() == [(b"n" * 16, "c:1")]
 
 
@@ -70,7 +70,7 @@ def met(hello: Hello, members: Table = MEMBERS) -> tuple[Peers, Owner]:
 
 
 def hello(replica_id: bytes = b"b" * 16, **more: Any) -> Hello:
-    known = Hello(PEER_VERSION, CLUSTER, replica_id, "b:1", 2, HEADS, MEMBERS, 0, True, False)
+    known = Hello(CLUSTER, replica_id, "b:1", 2, HEADS, MEMBERS, 0, True, False)
     return msgspec.structs.replace(known, **more)
 
 
@@ -78,7 +78,6 @@ def test_peers_are_admitted_or_refused_with_a_reason() -> None:
     peers, owner = met(hello())
     assert peers.link_to(b"b" * 16) == "link" and owner.refusals() == []
     for greeting, text in (
-        (hello(version=PEER_VERSION + 1), f"version {PEER_VERSION + 1} of the heads' protocol"),
         (hello(cluster_id=b"D" * 16), "belongs to cluster 4444"),
         (hello(b"x" * 16), "has another disk"),
         (hello(b"x" * 16, endpoint="x:1"), "was removed, or never added"),

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.gcs.gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, raylet, register_actor
+from support.gcs.gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, register_actor
 from support.wire_hosts import RawPeer
 
 from ftray.gcs import journal as journal_module
@@ -330,20 +330,3 @@ def test_readers_get_actors_without_their_creation_spec(world: World) -> None:
 
 
 # --- releases that are too old ----------------------------------------------------------------------------------------
-
-
-def test_commands_of_a_node_that_is_too_old_are_refused(world: World) -> None:
-    old = RawClient(world, NODE, NODE)
-    old.send(m.GcsHeartbeat(NODE, {}))
-    old.send(m.GcsCommand(1, 1), encode_command(put(b"key")))
-    ((result, _),) = old.received()
-    assert result.code == Code.INVALID and "Upgrade all heads and nodes" in result.message
-    old.close()
-
-
-def test_a_member_that_is_too_old_is_disconnected_without_the_refusal_that_would_stop_it(world: World) -> None:
-    raylet(world, Events())
-    old = RawClient(world, NODE, NODE)
-    old.send(m.GcsCommand(1, 1), encode_command(put(b"key")))
-    assert old.received() == [] and old.peer.is_cut_off()
-    old.close()
