@@ -180,7 +180,7 @@ def placement_group(
         name,
         core.runtime.namespace,
         detached,
-        where=where,
+        where=where or [()] * len(specs),
     )
     if name:
         free_group_name(core, core.runtime.namespace, name)

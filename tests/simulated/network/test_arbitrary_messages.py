@@ -212,7 +212,7 @@ class Stranger:
         self.values.note("table", ["nodes", "actors", "kv", "jobs"])
         self.values.note("method", ["call", "items", "__ftray_terminate__"])
         gcs = reactor.connect(info.gcs_endpoints[-1], h.ROLE_GCS, self)
-        gcs.send(m.GcsHello(self.node_id, self.node_id, True, True))
+        gcs.send(m.GcsHello(self.node_id, self.node_id))
         node = commands.RegisterNode(self.node_id, self.address, {"CPU": 4.0}, {}, 1, "stranger", 1)
         gcs.send(m.GcsCommand(1, 1), commands.encode_command(node))
         roles = [h.ROLE_CLIENT, h.ROLE_RAYLET, h.ROLE_GCS, h.ROLE_PEER, h.ROLE_TASK, h.ROLE_TOOL, None]
