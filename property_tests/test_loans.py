@@ -18,7 +18,7 @@ sizes = st.integers(1, 2 * P)
 events = st.one_of(
     st.tuples(st.just("lend"), clients, sizes, st.integers(1, 4)),
     st.tuples(st.just("adopt"), clients, ids, sizes),
-    st.tuples(st.just("create"), clients, ids, sizes, st.integers(0, 1), st.booleans()),
+    st.tuples(st.just("create"), clients, ids, sizes, st.booleans()),
     st.tuples(st.sampled_from(["release", "free"]), clients, ids),
     st.tuples(st.sampled_from(["end", "drop"]), clients),
 )
@@ -51,13 +51,13 @@ def test_loans_keep_the_table_consistent(steps: list[tuple]) -> None:
                 assert offset + size > loan.end
                 continue
             if isinstance(before, MemoryLocation):
-                assert current(table, object_id) == before, "a sealed value was replaced by attempt 0"
+                assert current(table, object_id) == before, "a sealed value was replaced"
             elif before is None:
                 assert current(table, object_id) == MemoryLocation(offset, size)
             assert any(row.offset == offset and client in row.pins for row in table.rows())
         elif kind == "create":
-            object_id, size, attempt, seals = rest
-            if isinstance(table.create(object_id, size, client, b"owner", True, attempt), Created) and seals:
+            object_id, size, seals = rest
+            if isinstance(table.create(object_id, size, client, b"owner"), Created) and seals:
                 table.seal(object_id, client)
         elif kind == "release":
             with contextlib.suppress(StoreError):

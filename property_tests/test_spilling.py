@@ -45,11 +45,10 @@ IDS = [bytes([number]) for number in range(5)]
 ids = st.sampled_from(IDS)
 clients = st.sampled_from(CLIENTS)
 pages = st.integers(0, PAGES + 1)
-attempts = st.sampled_from([0, 0, 0, 1, 2])
 events = st.one_of(
-    st.tuples(st.just("make"), ids, pages, clients, attempts),
-    st.tuples(st.just("make"), ids, pages, clients, attempts),
-    st.tuples(st.just("create"), ids, pages, clients, st.booleans(), attempts),
+    st.tuples(st.just("make"), ids, pages, clients),
+    st.tuples(st.just("make"), ids, pages, clients),
+    st.tuples(st.just("create"), ids, pages, clients, st.booleans()),
     st.tuples(st.just("no file"), clients, st.booleans()),
     st.tuples(st.sampled_from(["seal", "abort"]), clients),
     st.tuples(st.just("pin"), st.lists(ids, min_size=1, max_size=4, unique=True), clients),
@@ -75,15 +74,11 @@ class Twin:
         self.requests = count(1)
         self.jobs: list[Job] = []
         self.asked: list[tuple[int, bytes]] = []
-        self.creating: dict[int, tuple[bytes, int, bytes, bool, int]] = {}
-        """By request, what waits for room: object, size, client, whether as primary, attempt."""
+        self.creating: dict[int, tuple[bytes, int, bytes, bool]] = {}
+        """By request, what waits for room: object, size, client, whether as primary."""
         self.pinning: dict[int, tuple[tuple[bytes, ...], bytes]] = {}
         self.writing: list[tuple[bytes, int, int, int, bytes]] = []
         """Object, contents, offset (of a file: its number, negative), size, client."""
-        self.attempts: dict[int, int] = {}
-        """By contents."""
-        self.newest: dict[bytes, int] = {}
-        """The latest attempt that has asked for room, by object."""
         self.sealed: dict[bytes, int] = {}
         """Contents of each object that is sealed and not freed."""
         self.sizes: dict[int, int] = {}
@@ -112,17 +107,14 @@ class Twin:
 
     # --- client actions ----------------------------------------------------------------------------------------------
 
-    def create(
-        self, object_id: bytes, size: int, client: bytes, primary: bool = True, attempt: int = 0, waited_ms: float = 0
-    ) -> None:
+    def create(self, object_id: bytes, size: int, client: bytes, primary: bool = True, waited_ms: float = 0) -> None:
         request = next(self.requests)
-        self.creating[request] = (object_id, size, client, primary, attempt)
-        self.newest[object_id] = max(attempt, self.newest.get(object_id, 0))
-        self.store.create(request, object_id, size, client, b"owner", self.now_ms, primary, attempt, waited_ms)
+        self.creating[request] = (object_id, size, client, primary)
+        self.store.create(request, object_id, size, client, b"owner", self.now_ms, primary, waited_ms)
         self.settle()
 
     def created(self, request: int, outcome: Outcome) -> None:
-        object_id, size, client, primary, attempt = self.creating.pop(request)
+        object_id, size, client, primary = self.creating.pop(request)
         if isinstance(outcome, Refused):
             self.refused.append(outcome)
             self.check_refusal(outcome, size, primary)
@@ -131,7 +123,6 @@ class Twin:
             self.writing = [each for each in self.writing if (each[0], each[4]) != (object_id, client)]
             content = next(self.contents)
             self.sizes[content] = size
-            self.attempts[content] = attempt
             if primary:
                 self.primary.add(content)
             if isinstance(outcome, Created):
@@ -141,17 +132,12 @@ class Twin:
                 assert size
                 self.writing.append((object_id, content, -outcome.number, size, client))
             before = self.sealed.pop(object_id, None)
-            assert before is None or before in self.lost or self.is_replaced(object_id, before), "it was there already"
+            assert before is None or before in self.lost, "it was there already"
         elif object_id in self.sealed:
             there = self.sealed[object_id]
             assert there not in self.lost, "a lost value was not replaced"
-            assert self.attempts[there] >= attempt, "a later attempt's value was not taken"
-            if primary and self.attempts[there] == attempt:
+            if primary:
                 self.primary.add(there)
-
-    def is_replaced(self, object_id: bytes, content: int) -> bool:
-        """Whether a later attempt has asked for room: what there was goes then, at once."""
-        return self.attempts[content] < self.newest[object_id]
 
     def check_refusal(self, refused: Refused, size: int, primary: bool) -> None:
         """A refusal is true: neither memory nor the disk has the room."""
@@ -171,7 +157,7 @@ class Twin:
                 self.failing = self.tried = True
                 self.store.abort(object_id, client)
                 self.store.file_failed(disk_full, "no luck", self.now_ms)
-                self.create(object_id, size, client, content in self.primary, self.attempts[content], 1.0)
+                self.create(object_id, size, client, content in self.primary, 1.0)
                 return
 
     def seal(self, client: bytes) -> None:
@@ -339,13 +325,13 @@ class Twin:
 
     def apply(self, event: tuple[Any, ...]) -> None:
         match event:
-            case ("create", object_id, size, client, primary, attempt):
-                self.create(object_id, size * P, client, primary, attempt)
+            case ("create", object_id, size, client, primary):
+                self.create(object_id, size * P, client, primary)
             case ("no file", client, disk_full):
                 self.no_file(client, disk_full)
-            case ("make", object_id, size, client, attempt):
+            case ("make", object_id, size, client):
                 if not any(each[0] == object_id and each[4] == client for each in self.writing):
-                    self.create(object_id, size * P, client, True, attempt)
+                    self.create(object_id, size * P, client)
                     if self.writing and self.writing[-1][0] == object_id and self.writing[-1][4] == client:
                         self.writing.insert(0, self.writing.pop())
                         self.seal(client)
@@ -385,7 +371,7 @@ class Twin:
         for object_id, content in list(self.sealed.items()):
             entry = entries.get(object_id)
             if entry is None:
-                assert content not in self.primary or self.is_replaced(object_id, content), "a primary is lost"
+                assert content not in self.primary, "a primary is lost"
                 del self.sealed[object_id]  # a cached copy may be evicted
             elif content in self.lost and entry.lost:
                 continue

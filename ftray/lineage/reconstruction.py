@@ -287,8 +287,8 @@ class Reconstruction:
         return self._states.is_pending(object_id)
 
     def on_unused(self, object_id: bytes, value: Location) -> None:
-        """Frees a value that its object has not taken. With the previous release it may have the id of the one that
-        counts, and then it is freed with the object."""
+        """Frees a value that its object has not taken. If it has the id of the one that counts, as the results of a
+        durable actor do, it is freed with the object."""
         current = self.last_location(object_id)
         if current is not None and current.attempt == value.attempt:
             self.moved.add(object_id)
@@ -371,8 +371,8 @@ class Reconstruction:
                 self._reconcile(value_id, from_node, to_node)
 
     def _may_be_reported(self, task: TaskRecord, value_id: bytes, nodes: tuple[bytes, bytes]) -> bool:
-        """Whether a reply of this unfinished task may yet report the value on one of the nodes. Any attempt on a worker
-        of the previous release reports that of attempt 0."""
+        """Whether a reply of this unfinished task may yet report the value on one of the nodes. A durable actor reports
+        that of attempt 0 for any attempt."""
         object_id = object_id_of(value_id)
         location = self._states.location(object_id)
         if location is not None and location.value_id(object_id) == value_id and location.node_id in nodes:

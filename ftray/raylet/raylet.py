@@ -101,7 +101,6 @@ from ftray.wire.head_messages import GcsLoads
 from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.releases import PREVIOUS
 from ftray.wire.store_messages import (
     CountNodes,
     KeepCopies,
@@ -299,7 +298,7 @@ class Raylet:
         owners = self.succession.owners
         leases = dict.fromkeys(sorted(owners.pending()), ()) | self.demand.leases_at(node_id)
         successors = map(owners.announcement, owners.announced())
-        hello = n.NodeHello(self.info.node_id, leases, node_id, keeps_records=True)
+        hello = n.NodeHello(self.info.node_id, leases, node_id)
         hello.incarnation, hello.to_incarnation = self.peers.incarnation, self.peers.alive[node_id].incarnation
         return [hello, *successors]
 
@@ -492,7 +491,6 @@ class Raylet:
         server.register(q.GetStartTimes, lambda query: query.reply(local.start_times()))
         server.register(q.Relay, relay.on_query)
         server.register(q.GetStacks, processes.on_stack)
-        server.register(q.GetRelease, lambda query: query.reply({"previous": PREVIOUS}))
         server.register(q.TakeProfile, processes.on_profile)
         server.register(q.GetProcessUsage, processes.on_usage)
         server.register(q.GetTimeline, processes.on_timeline)
@@ -567,7 +565,7 @@ class Raylet:
     def _on_drop(self, link: Link, message: n.DropCopies) -> None:
         if message.needed_slices:
             self.trimmer.add(message.needed_slices)
-        elif not message.unreported:
+        else:
             self.store.drop_copies(message.object_ids)
 
     def _on_seal(self, client: Client, message: m.SealObject) -> None:

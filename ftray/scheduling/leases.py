@@ -209,14 +209,12 @@ class LeaseScheduler:
             demand.reported = False  # later demand is reported again
         self._refresh(demand)
 
-    def describe_class(
-        self, client: bytes, class_id: int, is_retriable: bool, parent_lease_id: int, takes_backfill: bool = False
-    ) -> None:
+    def describe_class(self, client: bytes, class_id: int, is_retriable: bool, parent_lease_id: int) -> None:
         """Says whether a class's tasks survive a kill, and under which lease its client runs, if on this node."""
         owner = self._clients.get(client)
         if owner is not None and class_id in owner.classes:
             owner.parent = self._leases.get(parent_lease_id)
-            owner.takes_backfill = takes_backfill
+            owner.takes_backfill = True
             owner.classes[class_id].is_retriable = is_retriable
 
     def forget_class(self, client: bytes, class_id: int) -> None:

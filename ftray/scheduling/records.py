@@ -74,6 +74,7 @@ class Client(msgspec.Struct, eq=False):
     parent: Lease | None = None
     """The client's own lease, if it is a worker of this node."""
     takes_backfill: bool = False
+    """True for an owner of tasks, which can tell how long they take. False for actors and bundles."""
     dropped: bool = False
     blocked: dict[int, int] = {}
     """How many of the client's leases have lent their CPU, by class."""

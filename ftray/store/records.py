@@ -34,7 +34,7 @@ class CreatedFile(NamedTuple):
 
 
 class Exists(NamedTuple):
-    """The object is here and sealed already (at NOWHERE, if it is on disk), or a later attempt is writing it.
+    """The object is here and sealed already (at NOWHERE, if it is on disk).
 
     It was not pinned for the client.
     """
@@ -173,8 +173,6 @@ class StoredObject(msgspec.Struct, eq=False):
     owner: bytes
     creator: bytes
     primary: bool
-    attempt: int = 0
-    """The field of this name in `CreateObject`."""
     sealed: bool = False
     freed: bool = False
     """Freed or superseded: deleted when its last pin is released."""

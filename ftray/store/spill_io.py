@@ -20,7 +20,6 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
-from zlib import crc32
 
 from xxhash import xxh3_64
 
@@ -35,34 +34,6 @@ _LOST_ERRORS: Final = frozenset((errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errn
 """Read errors that a retry will not fix."""
 
 
-XXH3_MARK: Final = 1 << 62
-"""Set in each checksum that is not a CRC-32."""
-
-
-class Checksum:
-    """The checksum of a file, from its chunks. `is_crc` selects that of the previous release, whose drivers write and
-    read the files of a node of this release, and the other way round."""
-
-    def __init__(self, is_crc: bool = False) -> None:
-        self._xxh3 = None if is_crc else xxh3_64()
-        self._crc = 0
-
-    @classmethod
-    def like(cls, value: int) -> Checksum:
-        """A new checksum of the kind that has given this value."""
-        return cls(is_crc=value < XXH3_MARK)
-
-    def update(self, chunk: bytes | memoryview) -> None:
-        if self._xxh3 is None:
-            self._crc = crc32(chunk, self._crc)
-        else:
-            self._xxh3.update(chunk)
-
-    @property
-    def value(self) -> int:
-        return self._crc if self._xxh3 is None else XXH3_MARK | self._xxh3.intdigest() % XXH3_MARK
-
-
 class SpillDamagedError(Exception):
     """The file differs from the data written; the text says how."""
 
@@ -71,19 +42,15 @@ class SpillStoppedError(Exception):
     """The node is stopping."""
 
 
-def write_file(
-    path: str, parts: Sequence[bytes | memoryview], is_stopped: Callable[[], bool], is_crc: bool = False
-) -> int:
+def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
     """Writes the pieces to a new file and returns the checksum. Creates the directory if needed.
 
     Raises OSError, or SpillStoppedError when `is_stopped` returns true; the file is then removed.
     """
-    return write_parts(path, sum(memoryview(part).nbytes for part in parts), parts, is_stopped, is_crc)
+    return write_parts(path, sum(memoryview(part).nbytes for part in parts), parts, is_stopped)
 
 
-def write_parts(
-    path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool], is_crc: bool = False
-) -> int:
+def write_parts(path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
     """Writes a file as `write_file` does, from pieces that are made one by one and have `size` bytes in all."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
@@ -92,7 +59,7 @@ def write_parts(
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         fd = system.open_fd(path, flags, 0o600)
     try:
-        return _write(fd, size, (memoryview(part).cast("B") for part in parts), is_stopped, Checksum(is_crc))
+        return _write(fd, size, (memoryview(part).cast("B") for part in parts), is_stopped)
     except BaseException:
         unlink_file(path)
         raise
@@ -106,7 +73,8 @@ def _reserve(fd: int, size_bytes: int) -> None:
             raise
 
 
-def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable[[], bool], checksum: Checksum) -> int:
+def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable[[], bool]) -> int:
+    checksum = xxh3_64()
     try:
         _reserve(fd, size)
         for part in parts:
@@ -119,7 +87,7 @@ def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable
                     chunk = chunk[system.write(fd, chunk) :]
     finally:
         system.close(fd)  # network file systems report a full disk only here
-    return checksum.value
+    return checksum.intdigest()
 
 
 def read_file(path: str, checksum: int, target: memoryview) -> None:
@@ -152,7 +120,7 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
     there = system.file_size(fd)
     if there != size:
         return f"has {there:,} bytes instead of {size:,}"
-    found = Checksum.like(checksum)
+    found = xxh3_64()
     for start in range(0, size, CHUNK_BYTES):
         chunk = target[start : start + CHUNK_BYTES]
         done = 0
@@ -162,26 +130,7 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
                 return f"ends after {start + done:,} bytes instead of {size:,}"
             done += count
         found.update(chunk)
-    return "" if found.value == checksum else f"has the checksum {found.value:08x} instead of {checksum:08x}"
-
-
-def crc_of_file(path: str, checksum: int) -> int:
-    """The CRC-32 of a file with this checksum. For a damaged file it is one that no reader finds. Raises OSError if a
-    retry may succeed."""
-    found = Checksum.like(checksum)
-    crc = Checksum(is_crc=True)
-    try:
-        fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            while chunk := system.read(fd, CHUNK_BYTES):
-                found.update(chunk)
-                crc.update(chunk)
-        finally:
-            system.close(fd)
-    except OSError as error:
-        if error.errno not in _LOST_ERRORS:
-            raise
-    return crc.value if found.value == checksum else checksum
+    return "" if found.intdigest() == checksum else f"has the checksum {found.hexdigest()} instead of {checksum:016x}"
 
 
 def unlink_file(path: str) -> None:

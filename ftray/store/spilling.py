@@ -143,7 +143,6 @@ class _Creation(msgspec.Struct, eq=False):
     client: bytes
     owner: bytes
     primary: bool
-    attempt: int
     asked_ms: float
     has_tried: bool
     """Whether writing the object's file has failed."""
@@ -225,15 +224,12 @@ class SpillingStore:
         owner: bytes,
         now_ms: float,
         primary: bool = True,
-        attempt: int = 0,
         waited_ms: float = 0.0,
     ) -> None:
         """Requests space for a new object; a CreateAnswer follows now or later. `waited_ms` is the time since the
         client's first request, if it then failed to write its file (`file_failed`).
         """
-        creation = _Creation(
-            token, object_id, size, client, owner, primary, attempt, now_ms - waited_ms, waited_ms > 0.0
-        )
+        creation = _Creation(token, object_id, size, client, owner, primary, now_ms - waited_ms, waited_ms > 0.0)
         if not self.waiting or object_id in self.table or not 0 <= size <= self.table.capacity_bytes:
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None and size > self.table.capacity_bytes:
@@ -277,9 +273,9 @@ class SpillingStore:
         self.table.abort(object_id, client)
         self._wake(object_id)
 
-    def free(self, object_id: bytes, owner: bytes | None = None, attempt: int = -1) -> None:
+    def free(self, object_id: bytes, owner: bytes | None = None, only_primary: bool = False) -> None:
         """See `ObjectTable.free`."""
-        self.table.free(object_id, owner, attempt)
+        self.table.free(object_id, owner, only_primary)
         self._wake(object_id)
 
     def pin(self, token: Hashable, object_ids: tuple[bytes, ...], client: bytes, in_place: bool = False) -> None:
@@ -402,7 +398,7 @@ class SpillingStore:
         """The outcome, or None if only space is lacking."""
         c = creation
         try:
-            made = self.table.create(c.object_id, c.size, c.client, c.owner, c.primary, c.attempt)
+            made = self.table.create(c.object_id, c.size, c.client, c.owner, c.primary)
         except StoreError as error:
             return Refused(Refusal.INVALID, None, str(error))
         return None if isinstance(made, Full) else made
@@ -419,7 +415,7 @@ class SpillingStore:
         spills = self.table.spillable_bytes > 0 and c.size <= self.table.capacity_bytes
         if c.has_tried and (spills or now_ms < self._retry_ms):
             return None
-        return self.table.create_file(c.object_id, c.size, c.client, c.owner, c.attempt, c.primary)
+        return self.table.create_file(c.object_id, c.size, c.client, c.owner, c.primary)
 
     def _over_limit(self, size: int) -> bool:
         most = self.limits.file_bytes_max

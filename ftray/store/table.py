@@ -19,9 +19,9 @@ Rules:
 - If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
 - An unpinned container may be **trimmed**: the shell rewrites it smaller while its readers wait.
 - A client may get a **loan** of free space, and write objects there on its own (`ledger.py`). `adopt` enters each as
-  if attempt 0 had just created and sealed it.
+  if the client had just created and sealed it.
 - An id names one value (`ids.value_id_of`). If it is created again, a sealed object stays and an unsealed one is
-  superseded. Only for the previous release do a task's attempts share an id, and then the highest `attempt` wins.
+  superseded.
 - Readers and writers of a freed or superseded object keep its bytes until they release them. So an id may have several
   *generations*, and lookups find only the newest, unless it is freed. A release names only the id: a client's pins on
   several generations are all held until its releases match them.
@@ -119,36 +119,29 @@ class ObjectTable:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def create(
-        self, object_id: bytes, size: int, client: bytes, owner: bytes, primary: bool = True, attempt: int = 0
+        self, object_id: bytes, size: int, client: bytes, owner: bytes, primary: bool = True
     ) -> Created | Exists | Full:
         """Allocates space for an object of `size` bytes, which `client` will write and then seal or abort.
 
-        `primary`: this copy must not be lost; an existing copy is promoted. `attempt` is the task attempt; an earlier
-        attempt's object is replaced. The client's own unsealed object with this id is aborted. Raises StoreError for a
-        size that is negative or not an integer.
+        `primary`: this copy must not be lost; an existing copy is promoted. The client's own unsealed object with this
+        id is aborted. Raises StoreError for a size that is negative or not an integer.
         """
         if not isinstance(size, int) or isinstance(size, bool) or size < 0:
             raise StoreError(f"an object can't have a size of {size!r} bytes")
         found = self._objects.get(object_id)
-        if found is not None and attempt < found.attempt and not found.lost:
-            return Exists(found.offset, found.size)
         if found is not None and found.sealed and not found.lost:
-            if attempt == found.attempt:
-                if primary:
-                    self.promote(object_id)
-                return Exists(found.offset, found.size)
-            self._mark_freed(found)  # at once: the new object may need its space
-            found = None
+            if primary:
+                self.promote(object_id)
+            return Exists(found.offset, found.size)
         mine = self._writing(object_id, client)
         if mine is not None:
             self._undo(mine)
-            found = self._objects.get(object_id)
         allocated_bytes = self._allocator.rounded(size)
         offset = self._take(allocated_bytes)
         if offset is None:
             return self.full_for(size)
         self.creating_bytes += allocated_bytes
-        self._enter(StoredObject(object_id, offset, size, allocated_bytes, owner, client, primary, attempt))
+        self._enter(StoredObject(object_id, offset, size, allocated_bytes, owner, client, primary))
         return Created(offset)
 
     def promote(self, object_id: bytes) -> bool:
@@ -171,12 +164,12 @@ class ObjectTable:
             self._queue_unpinned(entry)
 
     def create_file(
-        self, object_id: bytes, size: int, client: bytes, owner: bytes, attempt: int = 0, primary: bool = True
+        self, object_id: bytes, size: int, client: bytes, owner: bytes, primary: bool = True
     ) -> CreatedFile:
         """Creates an object on disk, after `create` has found no space. The client will write the object to a file,
         then seal or abort."""
         self._jobs_total += 1
-        entry = StoredObject(object_id, NOWHERE, size, self._allocator.rounded(size), owner, client, primary, attempt)
+        entry = StoredObject(object_id, NOWHERE, size, self._allocator.rounded(size), owner, client, primary)
         self._add_only_file(entry, self._jobs_total)
         self._enter(entry)
         return CreatedFile(entry.file)
@@ -214,14 +207,14 @@ class ObjectTable:
             raise StoreError(f"object {object_id.hex()} can't be aborted: this client is not writing it")
         self._undo(entry)
 
-    def free(self, object_id: bytes, owner: bytes | None = None, attempt: int = -1) -> None:
-        """Frees an object: lookups no longer find it, and it is deleted with its last pin. With an `attempt`, only if
-        that attempt created it here.
+    def free(self, object_id: bytes, owner: bytes | None = None, only_primary: bool = False) -> None:
+        """Frees an object: lookups no longer find it, and it is deleted with its last pin. With `only_primary`, a
+        cached copy stays.
 
         A missing object is ignored. Raises StoreError if `owner` is given and is not the object's.
         """
         entry = self._objects.get(object_id)
-        if entry is None or (attempt >= 0 and (attempt != entry.attempt or not entry.primary)):
+        if entry is None or (only_primary and not entry.primary):
             return
         if owner is not None and owner != entry.owner:
             raise StoreError(f"object {object_id.hex()} can only be freed by its owner, {entry.owner.hex()}")
@@ -257,7 +250,7 @@ class ObjectTable:
         entry.sealed = True
         loan.next += allocated_bytes
         found = self._objects.get(object_id)
-        if found is None or found.lost or not (found.attempt or self.promote(object_id)):
+        if found is None or found.lost or not self.promote(object_id):
             self._enter(entry)
             return
         entry.freed = True

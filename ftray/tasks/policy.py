@@ -67,7 +67,7 @@ class OwnerPolicy:
         expected = max(stored_bytes, int(function.output_bytes * DECAY))
         function.output_bytes = expected if stored_bytes or expected >= OUTPUT_BYTES_MIN else 0
 
-    def before_stored(self, task: TaskRecord, node_id: bytes, capacity_bytes: int, used_share: float | None) -> None:
+    def before_stored(self, task: TaskRecord, node_id: bytes, capacity_bytes: int, used_share: float) -> None:
         """A reply with stored results has arrived. `on_stored` follows for those that are wanted."""
         self._producer = origin_of(task), task.function.name, task.function.first_site
         if capacity_bytes:

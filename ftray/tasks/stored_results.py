@@ -49,11 +49,11 @@ class StoredResults:
     def is_relieved(self) -> bool:
         return all(4 * self._bytes_on.get(node_id, 0) <= limit for node_id, limit in self._pressure_bytes.items())
 
-    def on_report(self, node_id: bytes, capacity_bytes: int, used_share: float | None) -> None:
+    def on_report(self, node_id: bytes, capacity_bytes: int, used_share: float) -> None:
         if node_id not in self.capacities:
             self.capacities[node_id] = capacity_bytes
             self.capacity_bytes += capacity_bytes
-        is_filled = used_share is not None and used_share >= PRESSURE_SHARE
+        is_filled = used_share >= PRESSURE_SHARE
         self._pressure_bytes[node_id] = (PART_SHARE if is_filled else PRESSURE_SHARE) * capacity_bytes
 
     def add(self, object_id: bytes, result: StoredResult) -> None:

@@ -9,7 +9,7 @@ from ftray.wire.peer_messages import PeerQuery
 
 
 class AskCallTurn(PeerQuery):
-    """Answered when the caller may send one retry. An actor of release 0.2.0 refuses it."""
+    """Answered when the caller may send one retry. A worker whose actor has not been created refuses it."""
 
     what = "ask_call_turn"
     number: int

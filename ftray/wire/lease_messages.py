@@ -44,8 +44,6 @@ class LeaseDemand(Message, tag=21):
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
     run_ms: Count = 0
     """The time that each task is expected to need, if a node was found to end earlier. It is fixed too."""
-    takes_fences: bool = False
-    """The owner and its node know the messages of `fence_messages.py`."""
 
 
 class ReturnLeases(Message, tag=22):
@@ -93,8 +91,6 @@ class NeedsFound(Message, tag=261):
     """The resources of tasks, bundles and actors without a node."""
     starting: list[tuple[bytes, dict[str, float]]]
     """The node and resources of each other actor. What its constructor waits for is unknown."""
-    is_incomplete: bool
-    """A live process has refused to say what it waits for."""
 
 
 class LeaseOwnerDied(Message, tag=57):
@@ -166,8 +162,6 @@ class LeaseGranted(Message, tag=41):
     pid: int
     once: bool = False
     """Valid for one task: the next one goes to another node, or is admitted by its size again."""
-    shrinks: bool = False
-    """Unused. The field keeps the positions of the later ones."""
     left_ms: float | None = None
     """How long its node will last, if that is known."""
     fenceable: bool = False

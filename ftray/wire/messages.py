@@ -1,8 +1,10 @@
 """All messages, as one tagged union.
 
-Role: pure data. Headers are MessagePack arrays (`array_like`) that start with the tag. Fields are only ever appended,
-with defaults, so that newer and older peers interoperate within a protocol version. Payloads (values, pickled
+Role: pure data. Headers are MessagePack arrays (`array_like`) that start with the tag. Payloads (values, pickled
 arguments, GCS commands and records) follow as raw bytes; the header gives their lengths.
+
+A cluster runs one release, so messages may change freely. The exceptions are `PushActorTask` and the structs of
+`values.py`: journals and durable logs contain them, so they only grow by trailing fields with defaults.
 
 The heading above each group names sender and receiver. The sender chooses `request`, and the reply echoes it.
 """
@@ -125,15 +127,6 @@ class RegisterClient(Message, tag=20):
     cwd: str = ""
     trace: bool = False
     """The driver wants its job's `TraceEvents`."""
-    wants_peer_states: bool = False
-    """Unused. The field keeps the positions of the later ones."""
-    answers_roll_calls: bool = False
-    collects_garbage: bool = False
-    """Both always true, see `releases.py`."""
-    explains_waits: bool = False
-    """The client knows `wait_messages.py` and the queries of `ftray/waits`."""
-    has_keyring: bool = False
-    """The client follows the rotations of the token (`keyring.py`)."""
 
 
 class CollectGarbage(Message, tag=164):
@@ -257,17 +250,6 @@ class Registered(Message, tag=40):
     """The cause of `error` is that the GCS does not respond."""
     endpoint: str = ""
     """The endpoint at which other processes reach the client (`process_endpoints.py`)."""
-    keeps_history: bool = False
-    keeps_copies: bool = False
-    keeps_records: bool = False
-    """`keeps_history`, `keeps_copies` and `keeps_records` are unused, and keep the positions of the later fields."""
-    takes_reports: bool = False
-    collects_garbage: bool = False
-    """Both always true, see `releases.py`."""
-    explains_waits: bool = False
-    """The raylet knows `wait_messages.py` and the queries of `ftray/waits`."""
-    knows_value_ids: bool = False
-    """The raylet can fetch a value whose id names an attempt."""
 
 
 class DeathCauseReply(Message, tag=46):

@@ -19,10 +19,6 @@ class NodeHello(Message, tag=100):
     leases: dict[bytes, tuple[int, ...]]
     to_node: bytes = b""
     """The intended receiver: another node may have its address by now."""
-    checks_owners: bool = False
-    """Unused. The field keeps the positions of the later ones."""
-    keeps_records: bool = False
-    """Always true, see `releases.py`."""
     to_incarnation: int = 0
     """The incarnation of `to_node`, as the sender knows it."""
     incarnation: int = 0
@@ -61,8 +57,8 @@ class CopiesFreed(Message, tag=102):
 
     owner: bytes
     object_ids: tuple[bytes, ...]
-    attempt: int = -1
-    """The field of this name in `FreeObjects`."""
+    only_primary: bool = False
+    """A move to the receiver has failed. Cached copies stay, there and elsewhere."""
     all_values: bool = False
     """The values of the objects' other attempts are freed too."""
 
@@ -73,8 +69,6 @@ class DropCopies(Message, tag=141):
     """
 
     object_ids: tuple[bytes, ...]
-    unreported: bool = False
-    """Only the previous release sets this field, and such a message is ignored."""
     needed_slices: NeededSlices = {}
     """Instead: the containers to trim."""
 
@@ -213,8 +207,6 @@ class NodeRemoved(Message, tag=109):
     """The successors' endpoints."""
     routine: bool = False
     """The node was drained or had no CPUs, so the driver warns only if it lost something."""
-    undecided: bool = False
-    """Unused. More of its processes may always get successors, and `OwnersDecided` follows."""
     is_spot: bool = False
     is_requested: bool = False
     """An operator has killed it."""

@@ -107,12 +107,6 @@ class GetUtilization(NodeQuery["answers.Utilization"]):
     """If positive, the samples are packed, and only one in so many is sent."""
 
 
-class GetRelease(NodeQuery["answers.Release"]):
-    """The oldest release that may share the node's cluster. `releases.py` reads the refusal of an older node."""
-
-    what = "release"
-
-
 class GetAutoscalerStatus(NodeQuery[dict[str, Any]]):
     """`autoscaler.status.Status` as plain data. Only the leading head answers."""
 

@@ -66,10 +66,6 @@ class RollCall(Message, tag=204):
     number: int
     owners: dict[bytes, tuple[str, Count]]
     """The endpoint and generation of each successor."""
-    dead_nodes: tuple[tuple[bytes, int], ...] = ()
-    """Unused. The field keeps the positions of the later ones."""
-    wants_progress: bool = False
-    """Always true, see `releases.py`."""
 
 
 class RollCallAnswer(Message, tag=205):

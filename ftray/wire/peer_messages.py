@@ -19,10 +19,6 @@ class PeerHello(Message, tag=1, omit_defaults=True):
     generation: Count = 0
     """See `succession/logic/generations.py`."""
     is_driver: bool = False
-    takes_attempt_reports: bool = False
-    """Always true, see `releases.py`."""
-    knows_value_ids: bool = False
-    """The sender and its node can read a value whose id names an attempt."""
 
 
 class AddBorrowers(Message, tag=10, omit_defaults=True):
@@ -99,7 +95,7 @@ class PinForever(Message, tag=18):
 
 class PeerQuery(msgspec.Struct):
     """Base of the requests that a feature defines and serves (`Peers.serve`). One travels as a `ClientQuery`, with its
-    fields by name. A peer refuses an unknown query and ignores unknown fields, so either may be added in any release.
+    fields by name. A peer refuses a query that it does not serve.
     """
 
     what: ClassVar[str]

@@ -5,10 +5,8 @@ type argument of its base class is its answer. Callers send an instance, and han
 mypy checks both sides. `node_queries.py`, `head_queries.py` and `process_queries.py` have most declarations.
 
 Rules
-- Arguments travel by name. A receiver ignores unknown ones and refuses an unknown query, so any release may add either.
-- An argument that has its default is not sent. So a default never changes.
-- Arguments are validated where they arrive. An answer that is a `TypedDict` is not, so that the keys of a later release
-  reach the `--json` output of commands.
+- Arguments travel by name, and one that has its default is not sent.
+- Arguments are validated where they arrive. An answer that is a `TypedDict` is not.
 """
 
 from __future__ import annotations

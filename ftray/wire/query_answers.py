@@ -95,10 +95,6 @@ class Utilization(TypedDict, total=False):
     """In place of `samples`: Base64 of `metrics.PACKED` values."""
 
 
-class Release(TypedDict):
-    previous: str
-
-
 class Processes(TypedDict):
     node_id: str
     processes: list[Row]

@@ -31,8 +31,6 @@ class CreateObject(Message, tag=25):
     object_id: bytes
     size: Count
     owner: bytes
-    attempt: int = 0
-    """For an owner of the previous release, whose attempts share an id: a later one replaces an earlier one's value."""
     waited_ms: Milliseconds = 0.0
     """Time since the first request, if writing its file then failed."""
     owner_node: bytes = b""
@@ -126,8 +124,6 @@ class FreeObjects(Message, tag=30):
     object_ids: tuple[bytes, ...]
     nodes: dict[int, bytes] = {}
     """By position, the primary copy's node if it is remote. EVERYWHERE frees all values of the object on all nodes."""
-    attempt: int = -1
-    """From an owner of the previous release: frees only the values with this `CreateObject.attempt`."""
     needed_slices: dict[bytes, NeededSlices] = {}
     """By node: the containers to trim there."""
 
@@ -256,8 +252,8 @@ class KeepCopies(Message, tag=210):
     nodes: tuple[bytes, ...]
     wait_ms: Milliseconds
     """How long the answer may wait for nodes that are unreachable or refuse."""
-    attempt: int | None = None
-    """If set, the value has just been written, so no copy that is known under its id counts."""
+    is_new: bool = False
+    """The value has just been written, so no copy that is known under its id counts."""
     verify: bool = False
     """Some of the known copies may be gone."""
     drained_from: bytes = b""

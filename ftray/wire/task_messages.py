@@ -20,7 +20,7 @@ NO_SLICES, MAY_SLICE, SLICED, NOT_SLICED = range(4)
 """Whether a task's returns may be slices of a container (`store/containers.py`); once it has run, whether they were.
 The container is an extra return, after all others."""
 SLICES_MIN = 8
-_COMMON_PUSH_FIELDS = 5
+_COMMON_PUSH_FIELDS = 4
 """The number of fields of an `UntimedPush` from `name` on."""
 
 
@@ -71,8 +71,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     @cached_property
     def push_fields(self) -> tuple[Any, ...]:
         """The fields of a `PushTask` from `name` on, which carry the worker's options; empty if none is set."""
-        kept = 0
-        common = (self.name, self.ahead_max, self.max_calls, kept, self.place)
+        common = (self.name, self.ahead_max, self.max_calls, self.place)
         timed = self.timeout_s > 0
         resources = None
         rare = (timed, resources, NO_SLICES, self.has_repeated_parent)
@@ -103,8 +102,6 @@ class UntimedPush(Message, tag=2):
     """
     max_calls: int = 0
     """The worker exits after this many calls of the function; 0 is no limit."""
-    kept: Count = 0
-    """For a retried generator whose attempts share their value ids: how many leading items must stay unchanged."""
     place: bytes = b""
     """The task's placement group, followed by one byte if child tasks run in it too."""
 
@@ -140,7 +137,7 @@ class AttemptReport(Message, tag=222):
 
 
 class PushActorTask(Message, tag=3):
-    """Call a method of the actor that lives in this worker."""
+    """Call a method of the actor that lives in this worker. Durable logs store this message (`BegunCall`)."""
 
     task_id: bytes
     actor_id: bytes
@@ -155,7 +152,8 @@ class PushActorTask(Message, tag=3):
     ahead_max: Count = 0
     name: str = ""
     """The name from the call's options; empty for the method's name."""
-    kept: Count = 0
+    unused: Count = 0
+    """Keeps the positions of the later fields in stored calls."""
     rerun: bool = False
     """Whether the call reconstructs a lost result. It then may overtake its caller's earlier calls."""
     key: bytes = b""
@@ -190,8 +188,8 @@ class TaskReturns(Message, tag=5):
     """How many items a generator has yielded in all."""
     store_bytes: Count = 0
     """The capacity of the store that has the task's stored returns."""
-    store_used: float | None = None
-    """The used share of the store that has the returns. A worker that states it also understands `PauseOutput`."""
+    store_used: float = 0.0
+    """The used share of that store."""
     footprint: tuple[bytes, bytes] | None = None
     """For a checkpointed task or its subtask: its site, and the files and actors that it has used."""
 
@@ -241,7 +239,7 @@ class TaskYield(Message, tag=8):
     index: Count
     value: Value
     store_bytes: Count = 0
-    store_used: float | None = None
+    store_used: float = 0.0
     """The used share of the store that has a stored item, as in `TaskReturns`."""
     sample: Digest = 0
     """The sampled digest of a stored item."""

@@ -23,7 +23,7 @@ QUERIES = frozenset(
     kind.what
     for kind in (
         GetHeadStatus, q.GetAutoscalerStatus, q.GetMemory, q.GetMetrics, q.GetNode, q.GetObjectCopies, q.GetPeers,
-        q.GetPending, q.GetProcessUsage, q.GetRelease, q.GetResources, q.GetStartTimes, q.GetStatus, q.GetStoreSizes,
+        q.GetPending, q.GetProcessUsage, q.GetResources, q.GetStartTimes, q.GetStatus, q.GetStoreSizes,
         q.GetTaskStream, q.GetTimeline, q.GetUtilization, q.ListActorStates, q.ListArchivedLogs, q.ListAttempts,
         q.ListLogs, q.ListTasks, q.ReadArchivedLog, q.ReadArchivedSamples, q.ReadJobLog, q.ReadLog,
     )

@@ -1,6 +1,6 @@
 """Messages about why work waits, between a raylet and its drivers and workers.
 
-Role: pure. They go only to a peer that has registered with `explains_waits`.
+Role: pure data, a part of the union in `messages.py`.
 """
 
 from ftray.wire.values import Count, Message

@@ -155,7 +155,7 @@ class Submission:
         self.task_manager = tasks = TaskManager(
             runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log, dispatch, policy
         )
-        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery, policy)
+        resolver = DependencyResolver(runtime, objects, tasks, logic, recovery, policy)
         self.groups = groups = GroupWatcher(
             runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
         )

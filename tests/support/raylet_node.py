@@ -163,7 +163,6 @@ class Driver(Peer):
         self.link = self.connect(node.ready["raylet_endpoint"], ROLE_CLIENT)
         self.channels: dict[bytes, Link] = {}
         self.tasks = 0
-        hello = {"collects_garbage": True, **hello}
         self.send(self.link, m.RegisterClient(self.worker_id, os.getpid(), "unix:/nowhere", True, **hello))
         self.registered, self.config = self.take(m.Registered)
 

@@ -39,7 +39,6 @@ from ftray.wire.messages import RegisterClient, Registered, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import driver_socket, parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
-from ftray.wire.releases import too_old
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 from ftray.wire.tls_setting import tls_dir_of
@@ -134,7 +133,6 @@ def join(
         _adopt_config(core, config)
     core.runtime.node_id = registered.node_id
     core.runtime.job_id = registered.job_id
-    core.runtime.knows_value_ids = registered.knows_value_ids
     core.runtime.namespace = registered.namespace or namespace
     core.runtime.root_context = TaskContext(driver_prefix(core.runtime.job_id, worker_id), b"")
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
@@ -202,8 +200,6 @@ def _await_registration(core: Core, timeout_s: float) -> Registered:
     if registered.error:
         kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
         raise kind(f"the node refused this driver: {registered.error}")
-    if not registered.takes_reports:
-        raise FtrayError(too_old("this program's node"))
     return registered
 
 

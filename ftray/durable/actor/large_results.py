@@ -54,7 +54,7 @@ class LargeResults:
     def _store(self, object_id: bytes, value: Serialized, caller: PeerHello) -> bool:
         runtime = self._runtime
         try:
-            self._objects.write(object_id, value, caller.worker_id, False, 0, caller.node_id)
+            self._objects.write(object_id, value, caller.worker_id, False, caller.node_id)
         except (ObjectStoreFullError, OutOfDiskError):
             return False
         if caller.node_id == runtime.node_id:

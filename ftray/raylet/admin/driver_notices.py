@@ -45,6 +45,6 @@ class DriverNotices:
 
     def _deliver(self, delivery: Delivery, done: Callable[[dict[str, str]], None]) -> None:
         driver = self._clients.by_id.get(delivery.driver_id)
-        if driver is not None and driver.explains_waits:
+        if driver is not None:
             self._queries.ask([driver], delivery.notice, REPLY_MS, lambda replies: None)
         done({})

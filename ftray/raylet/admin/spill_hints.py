@@ -79,7 +79,7 @@ class SpillHints:
 
     def _tell_owner(self, spilled: SpilledForOwner, done: Callable[[dict[str, str]], None]) -> None:
         owner = self._clients.by_id.get(spilled.owner)
-        if owner is not None and owner.explains_waits:
+        if owner is not None:
             on_replies = partial(self._on_replies, owner.job_id)
             query = Spilled(spilled.owner, spilled.object_ids, spilled.node_id, spilled.capacity_bytes)
             self._queries.ask([owner], query, REPLY_MS, on_replies)

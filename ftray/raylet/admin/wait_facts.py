@@ -44,7 +44,7 @@ class LocalFacts:
         clients = [
             client
             for client in self._clients.by_id.values()
-            if client.explains_waits and (wanted.everyone or client.worker_id.hex() in wanted.processes)
+            if wanted.everyone or client.worker_id.hex() in wanted.processes
         ]
         replies: list[Reply[ProcessFacts]] = []
 

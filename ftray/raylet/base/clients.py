@@ -58,8 +58,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
-        "spread", "started_s", "worker_id", "generation", "throttled", "explains_waits",
-        "takes_fences", "unused_revocations", "has_keyring",
+        "spread", "started_s", "worker_id", "generation", "throttled", "unused_revocations",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -72,8 +71,6 @@ class Client:
         self.driver = hello.driver
         self.entrypoint = hello.entrypoint
         self.log_to_driver = hello.log_to_driver
-        self.explains_waits = hello.explains_waits
-        self.has_keyring = hello.has_keyring
         self.generation = 0
         """The generation of a successor; see `succession/logic/generations.py`."""
         self.started_s = system.wall_time()
@@ -97,8 +94,6 @@ class Client:
         """Names of its scheduling classes, for status and for errors."""
         self.spread: set[int] = set()
         """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
-        self.takes_fences = False
-        """The client has set `LeaseDemand.takes_fences`."""
         self.unused_revocations = 0
         """How often in a row it has lost leases before it had used them."""
         self.not_retriable: set[int] = set()

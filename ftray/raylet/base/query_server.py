@@ -128,7 +128,7 @@ class QueryServer:
             raise ProtocolError(f"a raylet does not accept {type(message).__name__} from a CLI client")
         try:
             self.register_deferred()
-            if message.what not in self._handlers:  # Other releases read this text (`wire/releases.py`).
+            if message.what not in self._handlers:
                 raise ValueError(f"unknown query {message.what!r}: use one of {', '.join(self._handlers)}")
             kind, handler = self._handlers[message.what]
             query = Query(link, message.request, kind.parse(message.arguments))

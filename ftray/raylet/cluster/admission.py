@@ -1,4 +1,4 @@
-"""The checks of a node that joins a cluster: its release, its Python version and its advertised address.
+"""The checks of a node that joins a cluster: its versions and its advertised address.
 
 Role: shell. Runs in the task that joins the cluster. Functions travel as bytecode, which crashes an interpreter of
 another version. Every listener states its version in the handshake, so the check asks members that are running now.
@@ -20,10 +20,8 @@ from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
 from ftray.wire.handshake import ROLE_TOOL, python_mismatch
-from ftray.wire.messages import Message, ToolReply
-from ftray.wire.queries import tool_query
+from ftray.wire.messages import Message
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.releases import is_older_than_previous, too_old
 from ftray.wire.resolver import NAMES
 
 HEADS_ANSWER_MS = 5_000.0
@@ -54,27 +52,16 @@ class VersionCheck:
         for link in self._links:
             link.close("the versions have been checked")
 
-    def _member(self, link: Link) -> str:
-        return f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
-
     def _on_open(self, link: Link) -> None:
-        from ftray.wire.node_queries import GetRelease  # A session of one node asks nobody.
-
-        if mismatch := python_mismatch("this node", self._member(link), link.python_minor):
-            self._on_mismatch(link, mismatch)
+        member = f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
+        self.error = python_mismatch("this node", member, link.python_minor)
+        if self.error:
+            link.close("the versions differ")
         else:
-            link.send(tool_query(1, GetRelease()))
-
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply) and is_older_than_previous(message.error):
-            self._on_mismatch(link, too_old(self._member(link)))
-        else:
-            self.error = ""
             self.close()
 
-    def _on_mismatch(self, link: Link, error: str) -> None:
-        self.error = error
-        link.close("the versions differ")
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        """The handshake has the versions, so no message is expected."""
 
     def on_closed(self, link: Link, reason: str) -> None:
         """A member that does not answer is ignored."""

@@ -27,7 +27,6 @@ from ftray.wire.descriptors import send_store_fd
 from ftray.wire.messages import ExitWorker, Message, OpenStore, RegisterClient, Registered, Unregister
 from ftray.wire.process_endpoints import ProcessEndpoint, format_process_endpoint
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.releases import too_old
 from ftray.wire.router import Router
 
 
@@ -90,9 +89,7 @@ class ClientServer:
                 raise ProtocolError(f"pid {client.pid} registers as a worker that this node has not started")
             self._processes.set_pid(process, client.pid)
         link.peer = self._clients.by_id[client.worker_id] = client
-        if hello.driver and not hello.collects_garbage:
-            self._reply(client, "", too_old("this program"), False)
-        elif hello.driver and self._status.orphaned:
+        if hello.driver and self._status.orphaned:
             self._reply(client, "", f"{self._status.orphaned}; stop that node with `ftray stop`", True)
         elif hello.driver:
             self._jobs.add(client, hello, partial(self._reply, client))
@@ -116,10 +113,6 @@ class ClientServer:
             error,
             gcs_unavailable,
             client.endpoint,
-            takes_reports=True,
-            collects_garbage=True,
-            explains_waits=True,
-            knows_value_ids=True,
         )
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

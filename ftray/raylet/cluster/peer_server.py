@@ -31,7 +31,6 @@ from ftray.succession.logic.node import NodeSuccession
 from ftray.wire.messages import LeaseDemand, Message, RegisterClient, decode
 from ftray.wire.node_messages import CheckOwners, ClientDied, FromRemoteClient, NodeHello, SequencedMessage
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.releases import too_old
 from ftray.wire.router import Router, decode_payload
 
 log = logging.getLogger("ftray.raylet")
@@ -96,8 +95,6 @@ class PeerServer:
     def _on_hello(self, link: Link, message: Message) -> None:
         if not isinstance(message, NodeHello) or len(message.node_id) != NODE_ID_BYTES:
             raise ProtocolError("a node's first message must be NodeHello with its id")
-        if not message.incarnation:
-            raise ProtocolError(too_old(f"node {short(message.node_id)}"))
         node_id = message.node_id
         links = self._peers.inbound
         why = self._peers.dead.get(node_id)

@@ -457,5 +457,4 @@ class ClusterDemand:
             arguments=dict(arguments),
             priority=self._demands.priority_of(level.key),
             heap_bytes=first.heap_bytes,
-            takes_fences=first.takes_fences,
         )

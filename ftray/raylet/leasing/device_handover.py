@@ -229,7 +229,7 @@ class DeviceHandover:
             return f"wait for the resource {name}"
         if any(self._may_await_devices(node_id, kinds) for node_id in dict(needs.starting)):
             return "wait for an actor whose constructor may need them"
-        return "wait for a process of an earlier release, which may need them" if needs.is_incomplete else ""
+        return ""
 
     def _may_await_devices(self, node_id: bytes, kinds: set[str]) -> bool:
         """Whether a constructor on that node may be waiting for a device of this one."""

@@ -40,9 +40,9 @@ class LeaseFences:
         self._scheduler = leases.scheduler
         self._checks = Periodic(reactor, self._revoke_idle, lambda: leases.scheduler.waiting)
 
-    def on_granting(self, lease: TaskLease, owner: Client) -> None:
+    def on_granting(self, lease: TaskLease) -> None:
         """Permits the lease's tasks, before its owner hears of it."""
-        if owner.takes_fences and self._reactor.config.fence_leases:
+        if self._reactor.config.fence_leases:
             lease.scoreboard = self._processes.scoreboard_of(lease.worker_id)
             if lease.scoreboard is not None:
                 lease.scoreboard.permit(lease.lease_id)

@@ -75,7 +75,7 @@ class Leases:
         self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
         self.on_lease_lost: Event[[TaskLease]] = Event()
         """A lease has ended without being returned."""
-        self.on_granting: Event[[TaskLease, Client]] = Event()
+        self.on_granting: Event[[TaskLease]] = Event()
         """A lease is about to be sent to this owner."""
         self.on_sent: Event[[TaskLease, Client]] = Event()
         """A lease of this worker has been sent to its owner."""
@@ -98,7 +98,6 @@ class Leases:
         class_id = message.class_id
         if not client.job_id:
             raise ProtocolError(f"client {short(client.worker_id)} asks for leases before it belongs to a job")
-        client.takes_fences |= message.takes_fences
         if client.node_id:
             self.suspended.resume(client.worker_id, with_demand=not self._status.draining)
         if (message.arguments or self._pulls.deferred_demands) and self._pulls.fetch_arguments(client, message):
@@ -122,7 +121,7 @@ class Leases:
             client.link.send(m.LeaseInfeasible(class_id, str(error)))
             return
         is_retriable = class_id not in client.not_retriable
-        self.scheduler.describe_class(client.worker_id, class_id, is_retriable, client.lease_id, client.takes_fences)
+        self.scheduler.describe_class(client.worker_id, class_id, is_retriable, client.lease_id)
         self.suspended.admit(client.worker_id, class_id, want)
         if not message.want:
             self.infeasible.pop((client.worker_id, class_id), None)
@@ -481,7 +480,7 @@ class Leases:
         node_id = self._info.node_id
         once = lease.class_id in owner.spread or bool(lease.heap_bytes or lease.backfill_ms)
         ends_s = end_of(self._info.labels)
-        self.on_granting.emit(lease, owner)
+        self.on_granting.emit(lease)
         owner.link.send(
             m.LeaseGranted(
                 lease.class_id,

@@ -3,7 +3,7 @@
 Role: shell. `transfers.py` runs the protocol.
 
     -> requester: its node id (16)                               once, after the handshake
-    -> QUESTION: object, bytes already received (`start`) and their XXH3, the origin and the position in its
+    -> QUESTION: object and attempt, bytes already received (`start`) and their XXH3, the origin and the position in its
        order (`store/broadcast.py`), and the ids of nodes already tried
                                         <- ANSWER: reply kind, object size, position in the order
                                         ABSENT     nothing
@@ -14,9 +14,6 @@ Role: shell. `transfers.py` runs the protocol.
                                         PRESENT    (or after 0) chunks from `start`: length (u32), XXH3 (u64), bytes
                                         <- whole (u8): 0 if its file turned out to be damaged
     -> received (u8)
-
-The attempt in a value id follows as a last "tried node" that begins with `_ATTEMPT_MARK`, because the question of the
-previous release has no place for it.
 
 A question with `start` = SLICES names no object. If the answer is PRESENT, `ReadSlices` and `SlicesRead` follow, each
 as a block: length (u32), XXH3 (u64), bytes. The slices are a third block.
@@ -37,16 +34,15 @@ import trio
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ftray import system
-from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES
+from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
-from ftray.store.spill_io import Checksum
 from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
 
-REQUEST = Struct(f"<{OBJECT_ID_BYTES}sQQ{NODE_ID_BYTES}sQB")
+REQUEST = Struct(f"<{OBJECT_ID_BYTES}sQQQ{NODE_ID_BYTES}sQB")
 ANSWER = Struct("<BQQ")
 ABSENT, PRESENT, SHARED, ELSEWHERE, OTHER = range(5)
 CHUNK = Struct("<IQ")
@@ -55,7 +51,6 @@ CHUNK_BYTES = 512 << 10
 CHUNK_BYTES_MAX = 1 << 20
 """Longer chunks are rejected."""
 SLICES = (1 << 64) - 1
-_ATTEMPT_MARK = b"attempt:"
 
 
 class DiskError(OSError):
@@ -89,21 +84,18 @@ class Request(NamedTuple):
 async def send_request(stream: Stream, request: Request) -> tuple[int, int, int]:
     """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
     value_id, *fixed, tried = request
-    if attempt := value_id[OBJECT_ID_BYTES:]:
-        tried = (*tried, (_ATTEMPT_MARK + attempt).ljust(NODE_ID_BYTES)[:NODE_ID_BYTES])
-    await stream.send_all(REQUEST.pack(value_id[:OBJECT_ID_BYTES], *fixed, len(tried)) + b"".join(tried))
+    question = REQUEST.pack(object_id_of(value_id), attempt_of(value_id), *fixed, len(tried))
+    await stream.send_all(question + b"".join(tried))
     what, size, place = ANSWER.unpack(await stream.receive_exactly(ANSWER.size))
     return what, size, place
 
 
 async def receive_request(stream: Stream) -> Request:
     """Receives the next request. Raises OSError."""
-    object_id, start, digest, origin, place, count = REQUEST.unpack(await stream.receive_exactly(REQUEST.size))
+    question = await stream.receive_exactly(REQUEST.size)
+    object_id, attempt, start, digest, origin, place, count = REQUEST.unpack(question)
     tried = tuple([await stream.receive_exactly(NODE_ID_BYTES) for _ in range(count)])
-    if tried and tried[-1].startswith(_ATTEMPT_MARK):
-        object_id += tried[-1].removeprefix(_ATTEMPT_MARK)
-        tried = tried[:-1]
-    return Request(object_id, start, digest, origin, place, tried)
+    return Request(value_id_of(object_id, attempt), start, digest, origin, place, tried)
 
 
 async def send_block(stream: Stream, data: bytes) -> None:
@@ -148,24 +140,23 @@ async def send_chunk(stream: Stream, arena: Arena, offset: int, length: int, che
 class SpilledObject:
     """Reads a spilled object sequentially. Raises OSError."""
 
-    def __init__(self, services: Services, path: str, size: int, checksum: int) -> None:
+    def __init__(self, services: Services, path: str, size: int) -> None:
         self._services = services
         self._path = path
         self._size = size
         self._fd = -1
         self._at = 0
-        self.checksum = Checksum.like(checksum)
-        """The file checksum of the bytes read so far."""
+        self.checksum = xxh3_64()
+        """The checksum of the bytes read so far."""
 
     async def open(self) -> None:
         self._fd = await on_disk(self._services, system.open_fd, self._path, os.O_RDONLY | os.O_CLOEXEC)
 
     async def digest(self, start: int) -> int:
         """The XXH3 of its first `start` bytes."""
-        digest = xxh3_64()
         while self._at < start:
-            digest.update(await on_disk(self._services, self._read, start))
-        return digest.intdigest()
+            await on_disk(self._services, self._read, start)
+        return self.checksum.intdigest()
 
     async def send(self, stream: Stream) -> None:
         """Sends the rest of it."""

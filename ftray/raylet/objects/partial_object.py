@@ -23,7 +23,6 @@ from ftray.raylet.objects.chunk_protocol import CHUNK, CHUNK_BYTES, CHUNK_BYTES_
 from ftray.raylet.objects.socket_stream import Stream
 from ftray.store.arena import POPULATE_BYTES, Arena
 from ftray.store.broadcast import Arrival
-from ftray.store.spill_io import Checksum
 
 
 class Fetch(NamedTuple):
@@ -65,13 +64,13 @@ class PartialObject:
     @property
     def checksum(self) -> int:
         """The file's checksum, or 0 in memory."""
-        return self._file.checksum.value if self._file is not None else 0
+        return self._file.checksum.intdigest() if self._file is not None else 0
 
     async def digest(self, count: int) -> int:
         """The digest of the first `count` received bytes (for a file, of all). Raises OSError if the transfer
         failed."""
         if self._file is not None:
-            return int(self._file.digest.intdigest())
+            return self.checksum
         digest = await digest_of(self._arena.write_view(self.fetch.offset, count, fresh=True)) if count else 0
         self._check()
         return digest
@@ -164,15 +163,13 @@ class _NewFile:
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         self._fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         self._path = path
-        self.checksum = Checksum()
-        self.digest = xxh3_64()
+        self.checksum = xxh3_64()
 
     def write(self, chunk: memoryview, at: int) -> None:
         left = chunk
         while left:
             left = left[system.pwrite(self._fd, left, at + chunk.nbytes - left.nbytes) :]
         self.checksum.update(chunk)
-        self.digest.update(chunk)
 
     def close(self, keep: bool) -> None:
         system.close(self._fd)

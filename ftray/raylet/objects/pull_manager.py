@@ -288,9 +288,6 @@ class PullManager:
 
     def free(self, client: Client, message: m.FreeObjects) -> None:
         """Frees objects for their local owner."""
-        if message.attempt >= 0:
-            self._free_attempt(client.worker_id, message)
-            return
         object_ids: Collection[bytes] = message.object_ids
         by_node: dict[bytes, list[bytes]] = {}
         others = self._peers.alive
@@ -305,34 +302,26 @@ class PullManager:
         self._copies.drop([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
         self._forward_free(client.worker_id, by_node, object_ids)
 
-    def _free_attempt(self, owner: bytes, message: m.FreeObjects) -> None:
-        for position, object_id in enumerate(message.object_ids):
-            if position not in message.nodes:
-                self._free_here(owner, (object_id,), message.attempt)
-            else:
-                self._peers.send(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
-
     def on_freed(self, message: CopiesFreed) -> None:
         """Frees objects of a remote owner, as reported by a peer."""
         owner = message.owner
-        if message.attempt >= 0:
-            self._free_here(owner, message.object_ids, message.attempt)
+        if message.only_primary:
+            self._free_here(owner, message.object_ids, only_primary=True)
             return
         object_ids = self._store.with_other_values(message.object_ids) if message.all_values else message.object_ids
         self._trace_freed(object_ids)
         self._free_here(owner, object_ids)
         self._forward_free(owner, {}, object_ids)
 
-    def _free_here(self, owner: bytes, object_ids: Collection[bytes], attempt: int = -1) -> None:
-        """Frees objects on this node, and ends their take-overs, which would leave a primary that nothing frees. Such a
-        copy is of attempt 0."""
-        if attempt <= 0 and (pulls := self._queue.pulls):
+    def _free_here(self, owner: bytes, object_ids: Collection[bytes], only_primary: bool = False) -> None:
+        """Frees objects on this node, and ends their take-overs, which would leave a primary that nothing frees."""
+        if pulls := self._queue.pulls:
             for object_id in [x for x in object_ids if x in pulls]:
                 for request in list(pulls[object_id].wanted_by) if object_id in pulls else ():
                     if isinstance(request, _Request) and request.client is self._fetcher:
                         self._cancel(request)
                         request.done({object_id: PullFailure(NO_COPY, "it was freed")})
-        self._store.free(owner, object_ids, attempt)
+        self._store.free(owner, object_ids, only_primary)
 
     def _trace_freed(self, object_ids: Iterable[bytes]) -> None:
         if self._traces.jobs:
@@ -395,7 +384,7 @@ class PullManager:
             return
         self._store.create(
             self._fetcher,
-            m.CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
+            m.CreateObject(self._number, object_id, place.size, place.owner, waited_ms, place.owner_node),
             primary=False,
         )
 

@@ -102,5 +102,5 @@ class RemoteCopies:
     def on_node_death(self, peer: Peer) -> None:
         """Drops copies of freed objects, since the dead node may not have forwarded the frees."""
         sent = (decode(each.header) for each in peer.recent)
-        freed = (each for each in sent if isinstance(each, CopiesFreed) and each.attempt < 0)
+        freed = (each for each in sent if isinstance(each, CopiesFreed) and not each.only_primary)
         self.drop([object_id for each in freed for object_id in each.object_ids])

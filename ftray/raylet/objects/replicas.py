@@ -97,7 +97,7 @@ class Replicas:
             message.count,
             nodes,
             self._reactor.now_ms() + message.wait_ms,
-            message.attempt is not None,
+            message.is_new,
             message.verify,
         )
         self._plan_soon()
@@ -106,7 +106,7 @@ class Replicas:
         """Works like `PullManager.free`, and also frees the copies that are kept."""
         if message.nodes:
             check_positions(message.nodes, message.object_ids)
-        if self._logic.sets and message.attempt < 0:
+        if self._logic.sets:
             by_node: dict[bytes, list[bytes]] = {}
             for position, object_id in enumerate(message.object_ids):
                 for node_id in self._logic.free(object_id):

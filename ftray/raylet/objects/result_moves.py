@@ -49,9 +49,9 @@ class ResultMoves:
     def on_move(self, client: Client, message: MoveResult) -> None:
         def on_end(moved: bool) -> None:
             timer.cancel()
-            self._store.free(message.owner, (message.object_id,), 0)
+            self._store.free(message.owner, (message.object_id,), only_primary=True)
             if not moved:
-                self._peers.send(node_id, CopiesFreed(message.owner, (message.object_id,), 0))
+                self._peers.send(node_id, CopiesFreed(message.owner, (message.object_id,), only_primary=True))
             client.link.send(ResultMoved(message.request, moved))
 
         node_id = message.node_id

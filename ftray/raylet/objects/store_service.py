@@ -32,18 +32,16 @@ from ftray import system
 from ftray.config import Config
 from ftray.ids import object_id_of, short
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.services import THREAD_RETRY_S, Services
+from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store import spilling
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
-from ftray.store.spill_io import crc_of_file
 from ftray.store.spilling import SpillingStore
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
-from ftray.wire.threads import NoThreadError
 
 log = logging.getLogger("ftray.raylet")
 
@@ -129,7 +127,6 @@ class StoreService:
             message.owner,
             self._reactor.now_ms(),
             primary,
-            message.attempt,
             message.waited_ms,
         )
         self._run_effects()
@@ -152,12 +149,12 @@ class StoreService:
             self._store.file_failed(message.disk_full, message.error, self._reactor.now_ms())
         self._run_effects()
 
-    def free(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
-        """Frees objects for their owner; with `attempt`, only the values of that attempt."""
+    def free(self, owner: bytes, object_ids: Iterable[bytes], only_primary: bool = False) -> None:
+        """Frees objects for their owner; with `only_primary`, no cached copies."""
         self._read_ledgers()
         for object_id in object_ids:
             try:
-                self._store.free(object_id, owner, attempt)
+                self._store.free(object_id, owner, only_primary)
             except StoreError as error:
                 log.warning("client %s: %s", short(owner), error)
         self._run_effects()
@@ -225,7 +222,7 @@ class StoreService:
         self._read_ledgers()
         self._clients[client.worker_id] = client
         ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
-        token = (client, message.request, message.object_ids, lost, tuple(ahead.items()), message.in_place)
+        token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
         self._store.pin(token, message.object_ids, client.worker_id, message.in_place)
         self._run_effects()
 
@@ -441,7 +438,7 @@ class StoreService:
 
     def _answer_pins(self, answer: spilling.PinAnswer) -> None:
         token: Any = answer.token
-        client, request, object_ids, reasons, ahead, in_place = token
+        client, request, object_ids, reasons, ahead = token
         places: list[tuple[int, int]] = []
         files: dict[int, tuple[str, int]] = {}
         lost: dict[int, str] = {}
@@ -458,27 +455,8 @@ class StoreService:
                     lost[position] = found.why
                 elif reasons and object_ids[position] in reasons:
                     codes[position], lost[position] = reasons[object_ids[position]]
-        pinned = m.ObjectsPinned(
-            request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead}
-        )
-        if files and client.driver and not client.has_keyring and not in_place:
-            self._services.start(self._answer_with_crcs, client, pinned)
-        else:
-            client.link.send(pinned)
-
-    async def _answer_with_crcs(self, client: Client, pinned: m.ObjectsPinned) -> None:
-        """A driver of the previous release checks files by their CRC-32. Its pins keep them meanwhile."""
-        for position, (path, checksum) in pinned.files.items():
-            crc = None
-            while crc is None and not client.gone:
-                try:
-                    crc = await self._services.in_thread(crc_of_file, path, checksum)
-                except (OSError, NoThreadError) as error:
-                    log.warning("a driver's read of %s is delayed: %s", path, error)
-                    await trio.sleep(THREAD_RETRY_S)
-            pinned.files[position] = path, crc or 0
-        with self._services.locked():
-            client.link.send(pinned)
+        places_ahead = {x: (at.offset, at.size) for x, at in ahead}
+        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes, places_ahead))
 
     def _ask(self, effect: spilling.AskPinningClients) -> None:
         for client_id in effect.clients:

@@ -473,7 +473,7 @@ class Transfers:
 
     async def _send_file(self, stream: Stream, source: Source, request: Request) -> bool:
         """Sends a spill file. Returns whether its checksum matched."""
-        spilled = chunk_protocol.SpilledObject(self._services, source.path, source.size, source.checksum)
+        spilled = chunk_protocol.SpilledObject(self._services, source.path, source.size)
         await spilled.open()
         try:
             if request.start and await spilled.digest(request.start) != request.digest:
@@ -481,7 +481,7 @@ class Transfers:
                 return True
             await stream.send_all(ANSWER.pack(PRESENT, source.size, source.place))
             await spilled.send(stream)
-            whole = spilled.checksum.value == source.checksum
+            whole = spilled.checksum.intdigest() == source.checksum
             await self._sent(stream, source.size - request.start, whole)
             return whole
         finally:

@@ -139,7 +139,7 @@ class RollCalls:
         if not any(node_id in call.nodes for call in self.calls.values()):
             return
         owners = {x: (call.endpoint, call.generation) for x, call in self.calls.items()}
-        question = RollCall(self._number, owners, wants_progress=True)
+        question = RollCall(self._number, owners)
         if node_id == self._view.node_id:
             self._ask_own(question)
         else:

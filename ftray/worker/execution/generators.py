@@ -360,7 +360,7 @@ class GeneratorRunner:
         owner = run.link.peer
         config = self._runtime.config
         object_id = item_id(message.task_id, message.num_returns, index)
-        value = self._objects.write_result(object_id, serialized, owner, message.attempt, index >= message.kept)
+        value = self._objects.write_result(object_id, serialized, owner, message.attempt)
         sample = 0
         if run.is_compared:
             form = comparable_form(item, serialized, is_part=True)

@@ -24,7 +24,6 @@ class _Search(msgspec.Struct):
     needs: dict[bytes, Need] = {}
     visited: set[tuple[bytes, bytes]] = set()
     unanswered: int = 1
-    is_incomplete: bool = False
 
 
 class NeedsSearch:
@@ -58,18 +57,17 @@ class NeedsSearch:
                 self._awaited.find(new_ids, partial(self._on_step, search))
             elif new_ids and (channel := self._peers.link_to(worker_id, endpoint)) is not None:
                 search.unanswered += 1
-                self._peers.ask(channel, WhatIsAwaited(new_ids), partial(self._on_reply, search, worker_id))
+                self._peers.ask(channel, WhatIsAwaited(new_ids), partial(self._on_reply, search))
         search.unanswered -= 1
         if not search.unanswered:
             self._report(search)
         self._runtime.flush()
 
-    def _on_reply(self, search: _Search, worker_id: bytes, payload: bytes | None) -> None:
+    def _on_reply(self, search: _Search, payload: bytes | None) -> None:
         try:
             step = msgspec.msgpack.decode(payload or b"", type=Step)
         except msgspec.MsgspecError:
             step = Step()
-            search.is_incomplete |= worker_id not in self._peers.dead and not self._peers.absent
         self._on_step(search, step)
 
     def _report(self, search: _Search) -> None:
@@ -78,4 +76,4 @@ class NeedsSearch:
         queued = [x.resources for x in lasting if not x.constructor_node]
         starting = [(x.constructor_node, x.resources) for x in lasting if x.constructor_node]
         name = next((task.function.name for task in self._peers.tasks.values()), "")
-        self._raylet.send(NeedsFound(name, queued, starting, search.is_incomplete))
+        self._raylet.send(NeedsFound(name, queued, starting))

@@ -175,17 +175,11 @@ class Borrowing:
         if missing is not None and object_id[:TASK_ID_BYTES] in self._objects.uses.tasks:
             self._objects.recovery.on_unreadable(object_id, missing.location.node_id, missing.why)
 
-    def _answer(self, link: Link, is_for_task: bool, object_id: bytes, entry: Entry, may_store: bool = True) -> None:
+    def _answer(self, link: Link, is_for_task: bool, object_id: bytes, entry: Entry) -> None:
         if entry.state is PENDING:
             reader = _Reader(partial(self._answer, link, is_for_task))
             reader.link = link
             self._objects.add_waiter(object_id, entry, reader)
-            return
-        if not link.peer.knows_value_ids and may_store and (at := location_of(entry)) is not None and at.attempt:
-            from ftray.worker.objects.legacy_readers import store_under_object_id  # Only upgrades need it.
-
-            answer = partial(self._answer, link, is_for_task, object_id, entry, may_store=False)
-            store_under_object_id(self._objects, object_id, entry, answer)
             return
         if readers := self._readers_at(link, object_id):
             self._objects.uses.on_lent(object_id, readers)

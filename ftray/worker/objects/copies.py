@@ -210,9 +210,8 @@ class ObjectCopies:
         if done is not None:
             kept.waiters.append(done)
         self._send_frees()  # first: one may be for all earlier values of this object
-        attempt = 0 if is_new else None
         self._raylet.send(
-            KeepCopies(kept.request, value_id, size, kept.count, nodes, wait_ms, attempt, verify, drained_from)
+            KeepCopies(kept.request, value_id, size, kept.count, nodes, wait_ms, is_new, verify, drained_from)
         )
         return kept
 

@@ -250,18 +250,10 @@ class StoreClient:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
-    def write_result(
-        self, object_id: bytes, serialized: Serialized, owner: m.PeerHello, attempt: int, replaces: bool = True
-    ) -> m.Value:
-        """Stores what an attempt has returned or yielded. Raises as `write` does.
-
-        For an owner of the previous release all attempts share one id. Then the value `replaces` an earlier one or not.
-        """
-        if attempt and not owner.knows_value_ids:
-            self.write(object_id, serialized, owner.worker_id, False, attempt if replaces else 0, owner.node_id)
-            return m.Value(m.IN_STORE, serialized.size, self.runtime.node_id)
+    def write_result(self, object_id: bytes, serialized: Serialized, owner: m.PeerHello, attempt: int) -> m.Value:
+        """Stores what an attempt has returned or yielded. Raises as `write` does."""
         value_id = value_id_of(object_id, attempt) if attempt else object_id
-        self.write(value_id, serialized, owner.worker_id, False, 0, owner.node_id, first=not attempt)
+        self.write(value_id, serialized, owner.worker_id, False, owner.node_id, first=not attempt)
         return m.Value(m.IN_STORE, serialized.size, self.runtime.node_id, (), attempt)
 
     def write(
@@ -270,15 +262,13 @@ class StoreClient:
         serialized: Serialized,
         owner: bytes,
         keep: bool,
-        attempt: int = 0,
         owner_node: bytes = b"",
         first: bool = False,
     ) -> None:
         """Creates, writes and seals an object in this node's store.
 
-        `keep`: this process keeps its pin. `attempt`: as in `CreateObject`. `owner_node`: the owner's node, if
-        remote. `first`: no value with this id was made before. Raises ObjectStoreFullError or OutOfDiskError if there
-        is no space.
+        `keep`: this process keeps its pin. `owner_node`: the owner's node, if remote. `first`: no value with this id
+        was made before. Raises ObjectStoreFullError or OutOfDiskError if there is no space.
         """
         runtime = self.runtime
         size = serialized.size
@@ -302,7 +292,7 @@ class StoreClient:
         if loan is not None:
             self._write_lent(loan, object_id, serialized, owner, keep, owner_node)
             return
-        created = self._request_space(object_id, size, owner, attempt, owner_node, more=more)
+        created = self._request_space(object_id, size, owner, owner_node, more=more)
         self._used_share = created.used_share
         if created.offset == IN_FILE:
             asked_s = system.monotonic()
@@ -310,9 +300,9 @@ class StoreClient:
                 if self._write_file(object_id, serialized, created.path):
                     return
                 waited_ms = (system.monotonic() - asked_s) * 1000.0
-                created = self._request_space(object_id, size, owner, attempt, owner_node, waited_ms)
+                created = self._request_space(object_id, size, owner, owner_node, waited_ms)
         if created.offset == EXISTS:
-            return  # this or a later attempt already creates it; its owner's pin keeps it
+            return  # The value is there already, and its owner's pin keeps it.
         try:
             if created.loan is not None:
                 self._accept_loan(created.loan)
@@ -376,17 +366,10 @@ class StoreClient:
             self._expire_soon()
 
     def _request_space(
-        self,
-        object_id: bytes,
-        size: int,
-        owner: bytes,
-        attempt: int,
-        owner_node: bytes,
-        waited_ms: float = 0.0,
-        more: int = 0,
+        self, object_id: bytes, size: int, owner: bytes, owner_node: bytes, waited_ms: float = 0.0, more: int = 0
     ) -> m.ObjectCreated:
         created: m.ObjectCreated = self._raylet.ask(
-            lambda request: m.CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node, more)
+            lambda request: m.CreateObject(request, object_id, size, owner, waited_ms, owner_node, more)
         )
         if created.offset < 0:
             raise_if_full(created.offset, created.error)
@@ -396,7 +379,7 @@ class StoreClient:
         """Writes an object that does not fit in memory to a file. False if the write fails."""
         runtime = self.runtime
         try:
-            checksum = write_file(path, serialized.chunks(), lambda: runtime.closed, is_crc=not runtime.knows_value_ids)
+            checksum = write_file(path, serialized.chunks(), lambda: runtime.closed)
         except OSError as error:
             self._abort(m.AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False

@@ -1,7 +1,7 @@
 """Keeps the deserialised values of `put(value, cached=True)`, so that a process loads each of them once.
 
 Role: shell. The cache holds no reference to an object, which would keep it alive. A reader asks the owner
-`AwaitFreed`, and drops the value at any reply: the object is freed, or its owner is dead or does not know the query.
+`AwaitFreed`, and drops the value at any reply: the object is freed, or its owner is dead.
 A put's value never changes, so an entry that is dropped early or late costs only time or memory.
 
 Rule: a value is dropped in a callback thread, because its finalisers are user code.

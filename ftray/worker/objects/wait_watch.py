@@ -173,8 +173,7 @@ class WaitWatch:
                 self._runtime.flush()
 
     def _is_supported(self) -> bool:
-        registered = self._raylet.registered.message
-        return registered is not None and registered.explains_waits and not self._runtime.closed
+        return self._raylet.registered.message is not None and not self._runtime.closed
 
     def _schedule(self, due_s: float, now_s: float) -> None:
         if due_s < self._timer_s and self._is_supported():

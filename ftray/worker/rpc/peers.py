@@ -121,8 +121,6 @@ class Peers:
             system.getpid(),
             runtime.generation,
             runtime.is_driver,
-            takes_attempt_reports=True,
-            knows_value_ids=runtime.knows_value_ids,
         )
 
     def link_to(self, worker_id: bytes, endpoint: str) -> PeerChannel | None:

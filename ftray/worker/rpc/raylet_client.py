@@ -82,7 +82,6 @@ class RayletClient:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self._runtime.lock:
             self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
-            hello.answers_roll_calls = hello.collects_garbage = hello.explains_waits = hello.has_keyring = True
             self.link.send(hello)
 
     def send(self, message: Message, payload: bytes = b"") -> None:

@@ -102,8 +102,6 @@ class Runtime:
         """Set in a durable actor."""
         self.cluster_used = False
         """Set by each call of the API that reads or changes the cluster. A durable actor clears it before a method."""
-        self.knows_value_ids = True
-        """False in a driver whose node runs the previous release."""
         self.generation = 0
         """Above 0 if a process with this id has crashed."""
         self.detached = False

@@ -30,7 +30,6 @@ from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 
 ARGUMENTS_PER_TURN = 2_000
@@ -84,7 +83,6 @@ class DependencyResolver:
         self,
         runtime: Runtime,
         objects: ObjectAccess,
-        streams: StreamManager,
         tasks: TaskManager,
         reconstruction: Reconstruction,
         recovery: Recovery,
@@ -92,7 +90,6 @@ class DependencyResolver:
     ) -> None:
         self._runtime = runtime
         self._objects = objects
-        self._streams = streams
         self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
@@ -266,7 +263,6 @@ class DependencyResolver:
         payload = b"".join(parts)
         if len(payload) > self._runtime.config.frame_bytes_max:
             deps, payload = self._oversized_arguments(task, len(payload))
-        kept = self._streams.kept(task) if task.attempt else 0
         options = task.options
         push: Any
         if task.actor is not None:
@@ -281,7 +277,7 @@ class DependencyResolver:
                 options.concurrency_group,
                 options.ahead_max,
                 options.name,
-                kept,
+                0,
                 task.rerun,
                 task.key,
                 task.durable_caller,
@@ -298,7 +294,6 @@ class DependencyResolver:
                 tuple(deps),
                 *options.push_fields,
             )
-            push.kept = kept
             if task.slices:
                 push.slices = task.slices
         header = encode(push)
@@ -310,7 +305,6 @@ class DependencyResolver:
         header_end = PREFIX.size + header_bytes
         push: Any = decode(task.frame[PREFIX.size : header_end])
         push.attempt = task.attempt
-        push.kept = self._streams.kept(task)
         if task.actor is not None:
             push.actor_id = task.actor.actor_id
             push.rerun = task.rerun

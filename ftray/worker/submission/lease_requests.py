@@ -103,7 +103,6 @@ class LeaseRequests:
                         cls.priority,
                         cls.heap_bytes,
                         cls.run_ms,
-                        takes_fences=True,
                     )
                 )
                 cls.declared = True

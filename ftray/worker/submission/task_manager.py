@@ -316,7 +316,7 @@ class TaskManager:
         if container_id:
             self._runtime.table.remove_local(container_id)
             self._runtime.run_effects()
-        if task.actor is not None and stored and message.store_used is not None:
+        if task.actor is not None and stored and message.store_bytes:
             self._policy.on_source_output(task, worker_id, endpoint)
             if self._backpressure.sources.requests:
                 self._dispatch()

@@ -598,17 +598,6 @@ def test_a_successor_compares_with_its_predecessors_digests(cluster):
 
 
 @simulated(nodes=0)
-def test_a_reader_of_the_previous_release_gets_a_value_under_its_objects_id(cluster):
-    @ftray.remote(**STABLE)
-    def read(box):
-        get_core().runtime.knows_value_ids = False
-        return ftray.get(box[0])[0], get_core().runtime.states.location(box[0].binary()).attempt
-
-    node = start(cluster)
-    ref = draw.remote()
-    lose(cluster, node, ref)
-    assert get(read.remote([ref])) == (1, 0)
-@simulated(nodes=0)
 def test_the_late_cancellation_of_an_earlier_attempt_does_not_cancel_the_task(cluster):
     @ftray.remote(**SPOT, retry_exceptions=True, max_retries=1)
     def work():

@@ -293,7 +293,6 @@ class Stranger:
             hello = values.of(m.RegisterClient)
             hello.worker_id = self.rng.randbytes(16)
             hello.driver = True
-            hello.collects_garbage = True
             values.note("worker_id", hello.worker_id)
             link.send(hello)
         elif role == h.ROLE_RAYLET:

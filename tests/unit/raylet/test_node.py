@@ -341,7 +341,7 @@ def test_a_full_store_falls_back_to_a_file_and_a_full_disk_blocks_the_creator(co
         assert (answer.request, answer.offset) == (request, IN_FILE)
         assert Path(answer.path).parent.name == "spill"
         driver.say(m.AbortObject(object_id, "no space", True))
-        driver.say(m.CreateObject(request + 1, object_id, size, driver.worker_id, 0, 1.0))
+        driver.say(m.CreateObject(request + 1, object_id, size, driver.worker_id, 1.0))
 
     no_file(1, one, whole + 1)
     answer = driver.take(m.ObjectCreated)[0]

@@ -49,7 +49,6 @@ def says(message: m.Message, job_id: bytes = b"") -> n.FromRemoteClient:
     [
         n.GetNodeLoad(),
         n.NodeHello(b"short", {}, to_incarnation=1, incarnation=1),
-        n.NodeHello(OTHER, {}),  # of a release that is too old
         m.LeaseDemand(1, 1, {"CPU": 1.0}),
         m.ToolQuery(1, "status", {}),
     ],

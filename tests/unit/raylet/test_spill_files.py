@@ -7,7 +7,6 @@ import os
 import queue
 import resource
 import threading
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -29,7 +28,6 @@ from ftray.store.spill_io import (
     FULL_ERRORS,
     SpillDamagedError,
     SpillStoppedError,
-    crc_of_file,
     read_file,
     unlink_file,
     write_file,
@@ -103,14 +101,6 @@ def test_damage_is_found(tmp_path: Path, data: memoryview, spoil: Any, says: str
     spoil(path)
     with pytest.raises(SpillDamagedError, match=says):
         read_file(str(path), checksum, memoryview(bytearray(SIZE)))
-
-
-def test_only_an_intact_file_gets_a_crc_for_the_previous_release(tmp_path: Path, data: memoryview) -> None:
-    path = tmp_path / "1"
-    checksum = write_file(str(path), [data], never)
-    assert crc_of_file(str(path), checksum) == zlib.crc32(data)
-    path.write_bytes(bytes(SIZE))
-    assert crc_of_file(str(path), checksum) >= 1 << 32
 
 
 def test_a_file_in_the_place_of_another_is_found(tmp_path: Path, data: memoryview) -> None:

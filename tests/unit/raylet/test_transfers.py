@@ -8,7 +8,6 @@ import os
 import queue
 import socket
 import threading
-import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,6 @@ from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, ArenaAddress
-from ftray.store.spill_io import Checksum
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
 from ftray.wire.reactor import Reactor
 
@@ -112,12 +110,6 @@ def there() -> Iterator[Node]:
 def stored(node: Node, offset: int) -> bytes:
     """A copy of an object's bytes, which compares a hundred times as fast as a memoryview."""
     return bytes(node.arena.write_view(offset, SIZE))
-
-
-def checksum_of(data: bytes) -> int:
-    checksum = Checksum()
-    checksum.update(data)
-    return checksum.value
 
 
 def bytes_of(number: int, size: int = SIZE) -> bytes:
@@ -242,14 +234,14 @@ def test_files_go_into_memory_and_memory_into_files(here: Node, there: Node, tmp
     spilled = tmp_path / "spilled"
     spilled.write_bytes(bytes_of(7))
     here.fetch(there, offset=4096)
-    there.transfers.send(there.next().number, Source(SIZE, path=str(spilled), checksum=zlib.crc32(bytes_of(7))))
+    there.transfers.send(there.next().number, Source(SIZE, path=str(spilled), checksum=xxh3_64_intdigest(bytes_of(7))))
     assert here.next() == Fetched(1)
     assert stored(here, 4096) == bytes_of(7)
     there.next()
     there.arena.write_view(0, SIZE)[:] = bytes_of(8)
     here.fetch(there, path=str(tmp_path / "new" / "file"))
     there.transfers.send(there.next().number, Source(SIZE))
-    assert here.next() == Fetched(2, checksum_of(bytes_of(8)))
+    assert here.next() == Fetched(2, xxh3_64_intdigest(bytes_of(8)))
     assert (tmp_path / "new" / "file").read_bytes() == bytes_of(8)
 
 
@@ -345,7 +337,7 @@ class ScriptedSource:
 
     def answer(self) -> tuple[socket.socket, int]:
         """The next connection, and from where on it wants the object."""
-        sock, (_, start, digest, origin, _, _) = self.asked.get(timeout=20)
+        sock, (_, _, start, digest, origin, _, _) = self.asked.get(timeout=20)
         assert origin == self.node.node_id
         assert digest == (xxh3_64_intdigest(self.value[:start]) if start else 0)
         sock.sendall(ANSWER.pack(PRESENT, len(self.value), 1))
@@ -382,7 +374,7 @@ def test_a_fetch_resumes_after_a_broken_connection(
     assert start == HALF
     with sock:
         scripted.send_rest(sock, start)
-    assert here.next() == Fetched(1, checksum_of(scripted.value) if into_file else 0)
+    assert here.next() == Fetched(1, xxh3_64_intdigest(scripted.value) if into_file else 0)
     assert (path.read_bytes() if into_file else stored(here, 4096)) == scripted.value
 
 
@@ -480,7 +472,7 @@ def test_a_file_is_sent_without_a_thread_to_read_it(
     here.fetch(there)
     asked = there.next()
     monkeypatch.setattr(trio.to_thread, "run_sync", no_thread)
-    there.transfers.send(asked.number, Source(SIZE, path=str(path), checksum=checksum_of(bytes_of(5))))
+    there.transfers.send(asked.number, Source(SIZE, path=str(path), checksum=xxh3_64_intdigest(bytes_of(5))))
     assert here.next() == Fetched(1)
     assert stored(here, 0) == bytes_of(5)
 

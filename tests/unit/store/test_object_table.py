@@ -233,38 +233,14 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.check()
 
 
-def test_freeing_one_attempts_object_spares_the_others() -> None:
+def test_freeing_only_the_primary_spares_a_cached_copy() -> None:
     table = ObjectTable(3 * P)
     sealed(table, X)
-    table.free(X, OWNER, 1)
-    assert X in table, "another run has made it"
-    table.free(X, OWNER, 0)
+    table.free(X, OWNER, only_primary=True)
     assert X not in table
     sealed(table, X, primary=False)
-    table.free(X, OWNER, 0)
-    assert X in table, "it was made elsewhere"
-    table.check()
-
-
-def test_a_later_attempt_replaces_the_sealed_object_of_an_earlier_one() -> None:
-    table = ObjectTable(3 * P)
-    sealed(table, X, 3 * P)
-    # The room of the first is what the second needs.
-    assert table.create(X, 3 * P, B, OWNER, True, 1) == Created(0)
-    assert table.pin(X, b"c") is UNSEALED
-    # An earlier attempt that comes late changes nothing, whether the later one has finished or not.
-    assert table.create(X, P, A, OWNER, True, 0) == Exists(0, 3 * P)
-    table.seal(X, B)
-    assert table.create(X, P, A, OWNER, True, 0) == Exists(0, 3 * P)
-    assert table.create(X, P, A, OWNER, True, 1) == Exists(0, 3 * P)
-    table.release(X, B)
-    table.check()
-    # A reader of the older bytes keeps them.
-    assert table.pin(X, b"c") == MemoryLocation(0, 3 * P)
-    assert isinstance(table.create(X, P, A, OWNER, True, 2), Full)
-    assert table.pin(X, b"d") is None
-    table.release(X, b"c")
-    assert table.create(X, P, A, OWNER, True, 2) == Created(0)
+    table.free(X, OWNER, only_primary=True)
+    assert X in table
     table.check()
 
 

@@ -52,10 +52,10 @@ class World:
         self.store.table.check()
         return new
 
-    def create(self, name: str, pages: int, client: bytes = A, attempt: int = 0, waited_ms: float = 0.0) -> list[Any]:
+    def create(self, name: str, pages: int, client: bytes = A, waited_ms: float = 0.0) -> list[Any]:
         self.requests += 1
         self.store.create(
-            (name, self.requests), name.encode(), pages * P, client, OWNER, self.now_ms, True, attempt, waited_ms
+            (name, self.requests), name.encode(), pages * P, client, OWNER, self.now_ms, True, waited_ms
         )
         return self.settle()
 
@@ -412,9 +412,9 @@ def test_no_more_is_read_at_once_than_the_lane_takes() -> None:
 
 
 @pytest.mark.parametrize("is_lent", [False, True])
-def test_a_lost_object_of_a_retry_is_replaced_by_any_attempt(is_lent: bool) -> None:
+def test_a_lost_object_is_replaced_when_it_is_written_again(is_lent: bool) -> None:
     table = World(8).store.table
-    table.create_file(b"x", 1, A, A, attempt=2)
+    table.create_file(b"x", 1, A, A)
     table.seal(b"x", A)
     table.release(b"x", A)
     table.damaged(b"x", "torn")
