@@ -151,7 +151,7 @@ class Records(RuleBasedStateMachine):
     def escaped_objects_can_be_rebuilt(self):
         snapshot, lineage = read_records(OWNER, self.stored, False, SKIPPED)
         table = ReferenceTable(OWNER)
-        restore_objects(table, states := ObjectTable(table.entries), snapshot, lineage.identities)
+        restore_objects(table, states := ObjectTable(table.entries), snapshot)
         Rebuilding(table, states, crashed=True, killed=False)
         table.check()
         tasks = {task.task_id: task for task in lineage.tasks}

@@ -1,7 +1,7 @@
 """The module names under which ftray's own functions and classes appear in pickles.
 
-Role: shell. Pickles are stored in journals and read by other releases in the same cluster, so these names are part of
-the format. They stay fixed when the code moves.
+Role: shell. Journals, durable states and checkpoints store pickles, so these names are part of their formats. They stay
+fixed when the code moves.
 """
 
 from __future__ import annotations
@@ -44,13 +44,6 @@ def stable_name(definition: T) -> T:
     sys.modules[name] = sys.modules[definition.__module__]
     definition.__module__ = name
     return definition
-
-
-def pin_name(cls: type, module: str, name: str) -> None:
-    """Gives a class the name in pickles that it had before it was renamed. Call it before unpickling one, too."""
-    cls.__module__ = module
-    cls.__qualname__ = name
-    setattr(sys.modules.setdefault(module, ModuleType(module)), name, cls)
 
 
 class _Alias(ModuleType):

@@ -6,7 +6,7 @@ and so has all that it depends on: the objects inside it, its unfinished task or
 | key | record |
 | --- | --- |
 | an object's id | `ObjectRecord` |
-| a task's id | a `PackedLineage` of that task |
+| a task's id | `PackedTasks` with that task |
 | `FUNCTION` + id | the serialized function |
 | `ACTOR` + id | `Arguments` of a detached actor |
 | `UNSEEN` + a task's id | a mark: only recorded tasks have read its results (`lineage/uses.py`) |
@@ -21,7 +21,6 @@ Rules
 - A cancelled task has no record, and its pending results are recorded as failed.
 - Attempts may have started since a task was recorded. The successor skips attempt numbers, because the ids of what
   a task makes depend on them, and an id must never get a second meaning.
-- Records only grow by trailing fields with defaults: a successor may be of the next release.
 
 Rejected: recording the borrowers (a write for each borrow); a snapshot of the table (its cost grows with the table).
 """
@@ -30,7 +29,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -40,7 +39,7 @@ from ftray.lineage.errors import may_rerun
 from ftray.lineage.references import TASK_BYTES
 from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
 from ftray.lineage.uses import Uses
-from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location, Resolution
 from ftray.ownership.references import COVERED, Entry, ReferenceTable
 from ftray.succession.logic.lineage_transfer import PackedClass, PackedLineage, PackedTask, pack_tasks, unpack
 from ftray.succession.logic.snapshot import EntrySnapshot, OwnerSnapshot, TableSnapshot
@@ -74,7 +73,8 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     """Whether the object's lineage was evicted for lack of space."""
     is_child: bool = False
     """Whether it is the handle object of a durable actor's child, which only a successor can end."""
-    identity: tuple[int, int] | None = None
+    attempt: int = 0
+    digest: int = 0
     """The attempt and the digest of a stored value."""
 
 
@@ -236,7 +236,7 @@ class EscapeLog:
             record = ObjectRecord(_INLINE, entry.value)
         elif entry.state is IN_STORE:
             record = ObjectRecord(_IN_STORE, entry.value.node_id, (), entry.value.size, owner.copies_of(object_id))
-            record.identity = entry.value.attempt, entry.value.digest
+            record.attempt, record.digest = entry.value.attempt, entry.value.digest
         else:
             error = entry.value if entry.state is FAILED else self._errors.get(object_id)
             record = ObjectRecord() if error is None else ObjectRecord(_FAILED, owner.packed_error(error))
@@ -407,7 +407,6 @@ def read_records(
     for object_id, record in objects.items():
         if record.state == _IN_STORE and (record.copies or object_id.endswith(PUT_INDEX)):
             lineage.copies[object_id] = record.copies or 2, ()
-    lineage.identities = {x: record.identity for x, record in objects.items() if record.identity}
     lineage.evicted = tuple(task_id_of(x) for x, record in objects.items() if record.evicted)
     read_by_dropped = {task_id_of(x) for task in all_tasks if task.task_id not in tasks for _, x in task.deps}
     lineage.unseen = tuple(x for x in tasks if x in decoded.unseen and x not in read_by_dropped)
@@ -476,7 +475,7 @@ def _add_digests(task: PackedTask, objects: Mapping[bytes, ObjectRecord]) -> Non
     digests = unpack_digests(task.digests)
     for object_id in task.held:
         index = item_index(object_id, task.num_returns)
-        _, digest = objects[object_id].identity or (0, 0)
+        digest = objects[object_id].digest
         if digest and index != task.num_returns:  # A container is compared by its slices.
             digests[index] = digest
     task.digests = pack_digests(digests)
@@ -489,16 +488,19 @@ def _snapshot(
     submitted = Counter(x for task in lineage.tasks for x in task.pinned_ids)
     submitted.update(x for object_ids in arguments.values() for x in object_ids)
     entries = []
-    values = dict[bytes, tuple[int, Any]]()
+    values: dict[bytes, Resolution] = {}
     for object_id, record in objects.items():
         owner, endpoint = record.lender or (None, "")
         contains = tuple(x for x in record.contains if x in objects)
         counts = submitted[object_id], record.keepers, contains
         entries.append(EntrySnapshot(object_id, owner, endpoint, COVERED, *counts))
-        if record.state != _PENDING:
-            values[object_id] = record.state, (record.value, record.size) if record.state == _IN_STORE else record.value
+        if record.state == _IN_STORE:
+            values[object_id] = Location(record.value, record.size, record.attempt, record.digest)
+        elif record.state == _INLINE:
+            values[object_id] = record.value
+    errors = {x: record.value for x, record in objects.items() if record.state == _FAILED}
     detached = {x: (each.class_name, False, arguments[x]) for x, each in actors.items()}
-    return OwnerSnapshot(TableSnapshot(tuple(entries), ()), values, {}, {}, detached)
+    return OwnerSnapshot(TableSnapshot(tuple(entries), ()), values, errors, {}, {}, detached)
 
 
 def _drop_incomplete(tasks: dict[BinaryTaskId, PackedTask], objects: Collection[bytes]) -> None:

@@ -4,11 +4,11 @@ Role: pure. Task records point to scheduling classes, functions and actors of th
 data and recreated. The references that the lineage holds are sent with the reference table
 (`succession/logic/snapshot.py`).
 
-Consecutive releases share a cluster, and durable actors store their unfinished calls in this form: the structures here
-may only grow by trailing fields with defaults.
+Durable actors store their unfinished calls as `PackedTasks`, so the structures inside it may only grow by trailing
+fields with defaults.
 
-A task's `TaskOptions` are packed whole, so a new option needs no change here. Earlier releases packed some options as
-separate fields. Those *legacy fields* are still written for the previous release, and read only if `options` is absent.
+A task's `TaskOptions` are packed whole, so a new option needs no change here. The durable logs of 0.2.0 and before have
+some options in separate *legacy fields*. These are never written, and read only if `options` is absent.
 """
 
 from __future__ import annotations
@@ -28,8 +28,6 @@ from ftray.wire.task_messages import TaskOptions
 
 Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
 """The number of copies and their nodes, for each object that has several."""
-Identities = dict[bytes, tuple[int, int]]
-"""The attempt and the digest of each stored object's value."""
 
 
 class PackedClass(msgspec.Struct, array_like=True):
@@ -46,17 +44,17 @@ class PackedClass(msgspec.Struct, array_like=True):
     workers_max: int = sys.maxsize
 
 
-class _Function(msgspec.Struct, array_like=True, frozen=True):
+class _Function(msgspec.Struct, array_like=True):
     function_id: bytes
     own_name: str
-    legacy_name: str
-    legacy_max_calls: int
-    legacy_place: bytes
+    legacy_name: str = ""
+    legacy_max_calls: int = 0
+    legacy_place: bytes = b""
     legacy_copies: int = 1
     legacy_timeout_s: float = 0.0
 
 
-class PackedTask(msgspec.Struct, array_like=True):
+class PackedTask(msgspec.Struct, array_like=True, kw_only=True):
     """A `TaskRecord` and its `LineageEntry`. The fields in `RECORD_FIELDS` are those of the record, unchanged."""
 
     task_id: bytes
@@ -64,7 +62,7 @@ class PackedTask(msgspec.Struct, array_like=True):
     class_id: int | None
     actor: tuple[bytes, str] | None
     """The id and class name of the called actor."""
-    legacy_retry_exceptions: bool | tuple[str, ...]
+    legacy_retry_exceptions: bool | tuple[str, ...] = False
     size: int
     needs: tuple[bytes, ...]
     held: tuple[bytes, ...]
@@ -81,15 +79,15 @@ class PackedTask(msgspec.Struct, array_like=True):
     last_attempt: int
     method: str
     """The method and the idempotency key, as in `PushActorTask.method`."""
-    legacy_ahead_max: int
-    legacy_group: str
+    legacy_ahead_max: int = 0
+    legacy_group: str = ""
     unstarted: int = 0
     key: bytes = b""
     slices: int = 0
     legacy_priority: float = 0.0
     durable_caller: bytes = b""
     options: TaskOptions | None = None
-    """The task's options; None in the data of earlier releases."""
+    """The task's options; None in the durable logs of earlier releases."""
     digests: bytes = b""
 
 
@@ -112,11 +110,16 @@ RECORD_FIELDS = (
 )
 
 
-class PackedLineage(msgspec.Struct, array_like=True):
-    """An owner's lineage as plain data, with the oldest task first."""
+class PackedTasks(msgspec.Struct, array_like=True):
+    """Tasks and their scheduling classes. Durable logs of earlier releases have further fields, which are ignored."""
 
     tasks: list[PackedTask]
     classes: dict[int, PackedClass]
+
+
+class PackedLineage(PackedTasks):
+    """An owner's lineage as plain data, with the oldest task first."""
+
     functions: dict[bytes, bytes]
     """The serialized functions, by id. The GCS forgets them when their job ends, which a successor may outlive."""
     lost_nodes: dict[bytes, str]
@@ -124,10 +127,6 @@ class PackedLineage(msgspec.Struct, array_like=True):
     copies: Copies = {}
     evicted: tuple[bytes, ...] = ()
     """Tasks that are missing for lack of space, which the errors of their results say."""
-    pinned: tuple[bytes, ...] = ()
-    """The objects that stay pinned. They are listed here because the fields of the snapshot are fixed."""
-    identities: Identities = {}
-    """The rest of the snapshot's locations, for the same reason."""
     unseen: tuple[bytes, ...] = ()
     """The tasks whose results only other tasks of this lineage have read (`lineage/uses.py`)."""
 
@@ -136,24 +135,19 @@ def pack(
     lineage: Lineage,
     functions: Mapping[bytes, bytes],
     lost_nodes: Mapping[bytes, str],
-    copies: Copies | None = None,
-    pinned: tuple[bytes, ...] = (),
-    identities: Identities | None = None,
-    unseen: tuple[bytes, ...] = (),
+    copies: Copies,
+    unseen: tuple[bytes, ...],
 ) -> bytes:
     """Serializes the lineage of an exiting owner. None of its tasks may be running."""
     packed = pack_tasks(lineage.tasks.values())
-    packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
-    packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
-    packed.pinned = pinned
-    packed.identities = identities or {}
-    packed.unseen = unseen
-    return msgspec.msgpack.encode(packed)
+    used = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
+    whole = PackedLineage(packed.tasks, packed.classes, used, dict(lost_nodes), copies, lineage.evicted(), unseen)
+    return msgspec.msgpack.encode(whole)
 
 
-def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = ()) -> PackedLineage:
+def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = ()) -> PackedTasks:
     """Packs tasks and their classes, without their functions. They do not pin the arguments in `not_pinned`."""
-    packed = PackedLineage([], {}, {}, {})
+    packed = PackedTasks([], {})
     for entry in entries:
         each = _pack_task(entry)
         if not_pinned:
@@ -167,19 +161,9 @@ def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = 
 
 def _pack_task(entry: LineageEntry) -> PackedTask:
     task: TaskRecord = entry.task
-    options = task.options
-    function = _Function(
-        task.function.function_id,
-        task.function.own_name,
-        legacy_name=options.name,
-        legacy_max_calls=options.max_calls,
-        legacy_place=options.place,
-        legacy_copies=options.copies,
-        legacy_timeout_s=options.timeout_s,
-    )
     return PackedTask(
-        function=function,
-        options=options,
+        function=_Function(task.function.function_id, task.function.own_name),
+        options=task.options,
         class_id=task.cls.family.class_id if task.actor is None else None,
         actor=None if task.actor is None else (task.actor.actor_id, task.actor.name),
         method=with_key(task.method, task.idempotency_key),
@@ -188,10 +172,6 @@ def _pack_task(entry: LineageEntry) -> PackedTask:
         held=tuple(sorted(entry.held)),
         yielded=entry.yielded,
         digests=entry.digests,
-        legacy_retry_exceptions=options.retry_exceptions or (),
-        legacy_ahead_max=options.ahead_max,
-        legacy_group=options.concurrency_group,
-        legacy_priority=options.priority,
         **{name: getattr(task, name) for name in RECORD_FIELDS},
     )
 
@@ -212,11 +192,11 @@ def _legacy_options(task: PackedTask) -> TaskOptions:
     )
 
 
-def unpack(data: bytes) -> PackedLineage:
-    return msgspec.msgpack.decode(data, type=PackedLineage)
+def unpack(data: bytes) -> PackedTasks:
+    return msgspec.msgpack.decode(data, type=PackedTasks)
 
 
-def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int, ClassQueue]:
+def make_classes(packed: PackedTasks, dispatcher: TaskDispatcher) -> dict[int, ClassQueue]:
     """The successor's scheduling classes, by their former ids."""
     classes = {}
     for class_id, each in packed.classes.items():
@@ -227,16 +207,16 @@ def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int,
 
 
 def make_tasks(
-    packed: PackedLineage, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
+    packed: PackedTasks, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
 ) -> Iterable[LineageEntry]:
     """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
-    functions: dict[_Function, FunctionInfo] = {}
+    functions: dict[tuple[bytes, str, str], FunctionInfo] = {}
     shared_options: dict[TaskOptions, TaskOptions] = {}
     for each in packed.tasks:
         options = _legacy_options(each) if each.options is None else each.options
-        function = each.function
+        function = each.function.function_id, each.function.own_name, options.name
         if function not in functions:
-            functions[function] = FunctionInfo(function.function_id, function.own_name, options.name)
+            functions[function] = FunctionInfo(*function)
         task = TaskRecord(
             function=functions[function],
             options=shared_options.setdefault(options, options),

@@ -6,12 +6,12 @@ process takes over its id and table. To other processes an exit looks like a bri
 recovery is enough (`ownership/outbox.py`: resend unacknowledged messages and unanswered requests).
 
 Rules: an owner leaves when it runs nothing, has no unfinished submissions, and has sent all its replies. From
-`export_references` on it receives nothing, since neither process would know of a later message. A successor of another
-release may read the snapshot, so its fields are fixed.
+`export_references` on it receives nothing, since neither process would know of a later message.
 
 Rejected: a new owner per object (every borrower would have to be found and notified, including references in flight or
 inside values); one successor with its own id for several owners (each is also a borrower, known by its id to other
-owners); a last record instead of a snapshot (the previous release could not read it).
+owners); a last batch of records instead of a snapshot (records omit what makes an exit cheap: borrowers, counts, and
+messages in flight).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from ftray.ownership.objects import FAILED, IN_STORE, Location, ObjectTable
+from ftray.ownership.objects import ObjectTable, Resolution
 from ftray.ownership.reference_types import COVERED, REGISTERING, AckReturns, Entry, Wait
 from ftray.ownership.references import ReferenceTable
 
@@ -55,14 +55,18 @@ class OwnerSnapshot(NamedTuple):
     """The state of an owner, except for the lineage, which follows it (`succession/logic/lineage_transfer.py`)."""
 
     references: TableSnapshot
-    values: dict[bytes, tuple[int, Any]]
-    """State and value of each object that is ready."""
+    values: dict[bytes, Resolution]
+    """The value or location of each object that has one."""
+    errors: dict[bytes, bytes]
+    """The packed error of each object that has failed."""
     channels: dict[bytes, tuple[str, list[bytes]]]
     """The endpoint of each peer, and the messages that the peer may not have received."""
     borrowers: dict[bytes, tuple[str, bytes]]
     """The endpoint and node of each borrower."""
     actors: dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
     """Each actor's class name, whether this owner owns the actor, and the objects that its constructor holds."""
+    pinned: tuple[bytes, ...] = ()
+    """The objects that stay pinned."""
 
 
 def release_own_references(
@@ -131,16 +135,12 @@ def import_references(table: ReferenceTable, snapshot: TableSnapshot) -> None:
         table.hand_off(token, object_ids, receiver)
 
 
-def restore_objects(
-    table: ReferenceTable, states: ObjectTable, snapshot: OwnerSnapshot, identities: Mapping[bytes, tuple[int, int]]
-) -> None:
+def restore_objects(table: ReferenceTable, states: ObjectTable, snapshot: OwnerSnapshot) -> None:
     """Imports the references and their values."""
     import_references(table, snapshot.references)
-    for object_id, (state, value) in snapshot.values.items():
-        entry = table.entries[object_id]
-        if state == FAILED.value:
-            states.fail(object_id, entry, value)
-        elif state == IN_STORE.value:
-            states.resolve(object_id, entry, Location(*value, *identities.get(object_id, ())))
-        else:
-            states.resolve(object_id, entry, value)
+    for object_id, value in snapshot.values.items():
+        states.resolve(object_id, table.entries[object_id], value)
+    for object_id, error in snapshot.errors.items():
+        states.fail(object_id, table.entries[object_id], error)
+    for object_id in snapshot.pinned:
+        table.pin_forever(object_id)

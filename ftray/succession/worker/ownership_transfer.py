@@ -20,7 +20,6 @@ import pickle
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import msgspec
 
@@ -28,20 +27,13 @@ from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.gcs.state.tables import ActorRecord
 from ftray.lineage.reconstruction import Reconstruction
-from ftray.ownership.objects import FAILED, IN_STORE, PENDING, location_of
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Resolution
+from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
-from ftray.serialization.pickled_names import pin_name
 from ftray.succession.logic.escape_log import read_records
 from ftray.succession.logic.generations import attempts_skipped
-from ftray.succession.logic.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
-from ftray.succession.logic.snapshot import (
-    EntrySnapshot,
-    OwnerSnapshot,
-    TableSnapshot,
-    export_references,
-    release_own_references,
-    restore_objects,
-)
+from ftray.succession.logic.lineage_transfer import PackedLineage, make_classes, make_tasks, pack
+from ftray.succession.logic.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
 from ftray.succession.worker.escapes import EXIT_WAIT_S, Escapes
 from ftray.succession.worker.successor import Successor
 from ftray.tasks.dispatch import TaskDispatcher
@@ -58,10 +50,6 @@ from ftray.worker.runtime.waiting import block
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
-
-pin_name(OwnerSnapshot, "ftray.worker.succession", "Will")
-pin_name(TableSnapshot, "ftray.ownership.succession", "Estate")
-pin_name(EntrySnapshot, "ftray.ownership.succession", "Left")
 
 InheritedActors = dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
 """As `OwnerSnapshot.actors`."""
@@ -135,13 +123,11 @@ class OwnershipTransfer:
             self._escapes.discard()
             return
         self._runtime.reactor.flush_dirty()
-        state = self._snapshot(callers, borrowers, actors)
+        state = self._snapshot(callers, borrowers, actors, pinned)
         self._peers.leave()
-        locations = {x: found for x, entry in self._runtime.entries.items() if (found := location_of(entry))}
-        identities = {x: (found.attempt, found.digest) for x, found in locations.items()}
         unseen = tuple(x for x in lineage.tasks if self._reconstruction.uses.is_unseen(x, lineage.tasks))
         self._escapes.stop()
-        packed = pack(lineage, functions, lost_nodes, self._copies.states(), pinned, identities, unseen)
+        packed = pack(lineage, functions, lost_nodes, self._copies.states(), unseen)
         link.send(TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)), pickle.dumps(state, 5) + packed)
 
     def _inherited_actors(self) -> InheritedActors:
@@ -162,23 +148,32 @@ class OwnershipTransfer:
         held.update(x for found in self._reconstruction.lineage.tasks.values() for x in found.task.pinned_ids)
         return held
 
-    def _snapshot(self, callers: list[PeerHello], borrowers: list[bytes], actors: InheritedActors) -> OwnerSnapshot:
+    def _snapshot(
+        self, callers: list[PeerHello], borrowers: list[bytes], actors: InheritedActors, pinned: tuple[bytes, ...]
+    ) -> OwnerSnapshot:
         addresses = self._liveness.detector.addresses()  # of borrowers whose links have broken
         for peer in (*callers, *(each.peer for each in self._peers.incoming.values())):
             addresses[peer.worker_id] = peer.endpoint, peer.node_id
+        values: dict[bytes, Resolution] = {}
+        errors = {}
+        for object_id, entry in self._runtime.entries.items():
+            if entry.state is IN_STORE:
+                values[object_id] = entry.value
+            elif entry.state is INLINE:
+                values[object_id] = bytes(entry.value)
+            elif entry.state is FAILED or entry.owner is None:
+                errors[object_id] = self._error(object_id, entry)
         return OwnerSnapshot(
             export_references(self._runtime.table),
-            {
-                object_id: self._value(object_id, entry)
-                for object_id, entry in self._runtime.entries.items()
-                if entry.state is not PENDING or entry.owner is None
-            },
+            values,
+            errors,
             {
                 worker_id: (channel.endpoint, [encode(message) for message in channel.outbox.to_resend()])
                 for worker_id, channel in self._peers.outgoing.items()
             },
             {x: addresses[x] for x in borrowers if x in addresses},
             actors,
+            pinned,
         )
 
     def _unfinished_tasks(self) -> list[bytes]:
@@ -220,17 +215,13 @@ class OwnershipTransfer:
         for object_id, state in packed.copies.items():
             self._copies.adopt(object_id, *state)
 
-    def _value(self, object_id: bytes, entry: Any) -> tuple[int, Any]:
+    def _error(self, object_id: bytes, entry: Entry) -> bytes:
+        """The packed error of an object that has failed, or that nothing will make now."""
+        error = entry.value
         if entry.state is PENDING:
-            error = OwnerDiedError(
-                object_id.hex(), "its owner ended before it was made", owner=self._runtime.worker_id.hex()
-            )
-            return FAILED.value, error_payload(error)
-        if entry.state is FAILED and isinstance(entry.value, BaseException):
-            return FAILED.value, error_payload(entry.value)
-        if entry.state is IN_STORE:
-            return IN_STORE.value, (entry.value.node_id, entry.value.size)
-        return entry.state.value, bytes(entry.value)
+            owner = self._runtime.worker_id.hex()
+            error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=owner)
+        return error_payload(error) if isinstance(error, BaseException) else bytes(error)
 
     def restore(self, message: BecomeSuccessor, payload: bytes) -> None:
         """Makes this new worker the successor of an exited or crashed process. Under the runtime's lock."""
@@ -239,9 +230,7 @@ class OwnershipTransfer:
         self._peers.absent = False
         self._peers.is_successor = True
         snapshot, lineage = _read(runtime.worker_id, message, payload)
-        restore_objects(runtime.table, runtime.states, snapshot, lineage.identities)
-        for object_id in lineage.pinned:
-            runtime.table.pin_forever(object_id)
+        restore_objects(runtime.table, runtime.states, snapshot)
         runtime.successor = Successor(
             runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
         )
@@ -301,4 +290,4 @@ def _read(worker_id: bytes, message: BecomeSuccessor, payload: bytes) -> tuple[O
         records = msgspec.msgpack.decode(payload, type=dict[bytes, bytes])
         return read_records(worker_id, records, message.killed, attempts_skipped(message.generation))
     stream = io.BytesIO(payload)
-    return pickle.load(stream), unpack(stream.read())
+    return pickle.load(stream), msgspec.msgpack.decode(stream.read(), type=PackedLineage)

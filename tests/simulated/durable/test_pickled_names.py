@@ -34,7 +34,6 @@ RECORDER = runpy.run_path(str(ROOT / ".ci" / "released_api.py"))
 LOAD_ALL = """
 import pickle, sys
 import ftray.worker
-import ftray.succession.worker.ownership_transfer
 
 for line in sys.stdin.read().split():
     module, name = line.split(":")

@@ -123,7 +123,7 @@ class Process:
             snapshot, _ = read_records(self.worker_id, msgspec.msgpack.decode(payload), False, 0)
         else:
             snapshot = pickle.loads(payload)
-        restore_objects(self.table, self.states, snapshot, {})
+        restore_objects(self.table, self.states, snapshot)
         self.rebuilding = Rebuilding(self.table, self.states, message.crashed, message.killed)
         self.generation = message.generation
         self.ready = True
@@ -134,8 +134,8 @@ class Process:
         if self.rebuilding.phase is REBUILT:  # else its records serve the next successor
             release_own_references(self.table)
             if borrowers := tuple(sorted(self.table.borrowers())):
-                values = {self.identity.object_id: (INLINE.value, b"value")}
-                payload = pickle.dumps(OwnerSnapshot(export_references(self.table), values, {}, {}, {}))
+                values = {self.identity.object_id: b"value"}
+                payload = pickle.dumps(OwnerSnapshot(export_references(self.table), values, {}, {}, {}, {}))
                 self.outbox.append((TransferOwnership(borrowers), payload, job_ended))
             else:
                 self.outbox.append(RecordObjects(0, {}, 0, reset=True))

@@ -1,4 +1,4 @@
-"""Packed tasks lose nothing on the way to a successor or into the log of a durable actor, and suit both releases."""
+"""Packed tasks lose nothing on the way to a successor or into the log of a durable actor."""
 
 from __future__ import annotations
 
@@ -24,6 +24,12 @@ PACKED_BY_5331CEC = bytes.fromhex(
     "80808090"
 )
 """A streaming task and an actor call, as `pack_tasks` of that release encodes them."""
+PACKED_BY_BB2C3BF = bytes.fromhex(
+    "9991dc001dc4100000000000000000000000000000000097c40866756e6374696f6ea4776f726ba672656164657205c40001cb0000000000"
+    "00000001c090cd025890909200c30103c090c40090c400c20000a000a000c40000cb0000000000000000c40083a46e616d65a67265616465"
+    "72ad72657472795f64656c61795f73cb4000000000000000a96d61785f63616c6c7305c40081019981a3435055cb3ff0000000000000a477"
+    "6f726bc3a0c2c0c40000cf7fffffffffffffff80808090908090"
+)
 
 CLASS_REQUIREMENTS = {
     "resources": {"GPU": 0.5},
@@ -95,7 +101,13 @@ def test_each_field_of_a_task_or_class_is_packed_or_listed_as_not_needed():
     assert set(ClassQueue.__slots__) == {*CLASS_REQUIREMENTS, *CLASS_STATE}
 
 
-def test_the_tasks_of_the_previous_release_load_with_their_options():
+def test_a_task_in_a_durable_log_of_0_3_0_loads_with_its_options():
+    (task,) = decode(PACKED_BY_BB2C3BF)
+    assert task.options == TaskOptions(name="reader", retry_delay_s=2.0, max_calls=5)
+    assert (task.function.name, task.function.own_name, task.cls.resources) == ("reader", "work", {"CPU": 1.0})
+
+
+def test_the_tasks_in_a_durable_log_of_0_2_0_load_with_their_options():
     task, call = decode(PACKED_BY_5331CEC)
     assert task.options == TaskOptions(
         name="reader",
@@ -111,14 +123,3 @@ def test_the_tasks_of_the_previous_release_load_with_their_options():
     assert (task.cls.resources, task.cls.want_max) == ({"CPU": 2.0}, 3)
     assert call.options == TaskOptions(concurrency_group="io")
     assert (call.actor.name, call.method, call.key) == ("Counter", "add", b"key")
-
-
-def test_packed_tasks_differ_from_those_of_the_previous_release_only_by_trailing_fields():
-    task, call = decode(PACKED_BY_5331CEC)
-    old_tasks, old_classes, *old_rest = msgspec.msgpack.decode(PACKED_BY_5331CEC)
-    ((task.cls.class_id, old_class),) = old_classes.items()
-
-    new_tasks, new_classes, *new_rest = msgspec.msgpack.decode(encode(task, call))
-    pairs = [*zip(old_tasks, new_tasks, strict=True), (old_class, new_classes[task.cls.class_id]), (old_rest, new_rest)]
-    for old, new in pairs:
-        assert new[: len(old)] == old
