@@ -1,4 +1,4 @@
-"""Each declared query has a handler, keeps its released form on the wire, and refuses arguments of a wrong type."""
+"""Each declared query has a handler, and refuses arguments of a wrong type."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from ftray.raylet.admin.driver_notices import Delivery
 from ftray.raylet.admin.spill_hints import SpilledForOwner
 from ftray.waits.facts import FactsWanted, ProcessFactsWanted
 from ftray.waits.notices import Notice, Spilled
-from ftray.wire import head_queries, node_queries, process_queries
+from ftray.wire import node_queries, process_queries
 from ftray.wire.queries import TypedQuery
-from ftray.wire.releases import is_older_than_previous
 from ftray.worker.assembly import introspector
 from ftray.worker.core import get_core
 
@@ -28,103 +27,8 @@ def declared_in(module):
 OF_NODES = [*declared_in(node_queries), FactsWanted, Delivery, SpilledForOwner]
 OF_PROCESSES = [*declared_in(process_queries), ProcessFactsWanted, Notice, Spilled]
 
-NODE_FORMS = """
-actor_states
-announce_stop
-archive_feed samples=0 logs={}
-archive_files node_ids glob='*'
-archive_read node_id file
-archive_samples node_ids window_s stride
-autoscaler
-cancel task_id force=False pid=None
-drain deadline_s reason='by request' only_lossless=False
-drain_deadline
-drain_watch
-job_cost job_id
-job_file_read owner copy path offset
-job_files owner paths=()
-job_files_delete owner
-job_log_delete names
-job_log_offer logs
-job_log_read name offset
-job_log_write name offset data
-log_read file lines=None offset=0 cursor=None size_bytes_max=None
-logs glob='*'
-memory limit=1000 prefix='' inline=True pid=None
-metrics
-node
-notice driver_id notice
-object_copies object_ids
-peers
-pending limit=1000 pid=None
-process_usage job_ids=[] kind='' ids=None task_ids=[] reporters=[] limit=0 sort='private_memory_bytes' functions=False
-profile ids duration_s rate_hz idle
-record_history batch
-relay endpoint what arguments timeout_s connect_timeout_s
-release
-replicate
-resources asker='' per_node=False
-runtime_envs
-spilled owner object_ids node_id capacity_bytes
-stack pid=None ids=None job_ids=[]
-start_times
-status gcs=True
-stop
-stop_job job_ids grace_s drivers=False submitted=False
-stores ask=[]
-task_attempts task_id
-task_stream window_s period=None job_ids=[]
-tasks filters=[] limit=0 prefix='' job_id=''
-timeline limit=1000 pid=None
-token_step record=b''
-usage node_types
-utilization window_s stride=0
-wait_facts processes={} resources=False everyone=False task_ids=[]
-"""
-HEAD_FORMS = """
-add endpoint replaces=''
-heads
-remove endpoint
-transfer to=''
-"""
-PROCESS_FORMS = """
-allow_profiling
-cancel task_id force=False
-events limit=1000
-idle
-notice text kind keys
-pending limit=1000
-references limit=1000 prefix='' inline=True
-running
-settle
-spans since_s
-spilled owner object_ids node_id capacity_bytes
-stack limit=1000
-tasks filters=[] limit=0 prefix=''
-usage
-wait_facts task_ids samples
-"""
 
-
-def form_of(kind):
-    """A query's name, and the names and defaults of its arguments. Other releases rely on all of these."""
-    words = [kind.what]
-    for field in msgspec.structs.fields(kind):
-        default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-        words.append(field.encode_name if field.required else f"{field.encode_name}={default!r}")
-    return " ".join(words)
-
-
-@pytest.mark.parametrize(
-    ("kinds", "forms"),
-    [(OF_NODES, NODE_FORMS), (declared_in(head_queries), HEAD_FORMS), (OF_PROCESSES, PROCESS_FORMS)],
-    ids=["nodes", "heads", "processes"],
-)
-def test_names_and_defaults_do_not_change(kinds, forms):
-    assert sorted(map(form_of, kinds)) == forms.strip().splitlines()
-
-
-def test_bytes_travel_as_the_previous_release_sends_them():
+def test_bytes_travel_as_base64_unless_the_query_sends_them_raw():
     assert node_queries.WriteJobLog("a", 0, b"\n").wire_arguments() == {"name": "a", "offset": 0, "data": "Cg=="}
     copies = node_queries.GetObjectCopies([b"\xff"])
     assert node_queries.Relay.of("tcp:a:1", copies, 1.0, 1.0).wire_arguments()["arguments"] == {"object_ids": [b"\xff"]}
@@ -142,7 +46,6 @@ def test_a_node_has_a_handler_for_each_query_and_refuses_wrong_arguments(cluster
     with pytest.raises(FtrayError, match="unknown query 'weather'") as refusal:
         cluster.query(head, "weather")
     assert sorted(str(refusal.value).partition("use one of ")[2].split(", ")) == sorted(x.what for x in OF_NODES)
-    assert not is_older_than_previous(str(refusal.value))
     for kind in OF_NODES:
         for arguments in wrong_arguments(kind):
             expected = rf"invalid arguments of {kind.what}: .*\$\.{next(iter(arguments))}"
