@@ -15,7 +15,7 @@ from ftray.wire.messages import PushActorTask
 RESUME = "__ftray_resume__"
 """The first push on a channel. `attempt` is the channel's number, which grows with each channel of the caller. The ids
 are of the calls that an earlier channel may have carried, and that have no answer. From a durable caller, `key` is
-its actor id, and the ids are the keys that it may send again. `kept` is 1 if the caller takes results in its store."""
+its actor id, and the ids are the keys that it may send again."""
 EPOCH_SHIFT = 32
 """A durable caller's channel numbers begin with the epoch of its log."""
 RECEIVED = "__ftray_received__"
@@ -44,7 +44,7 @@ def notice(actor_id: bytes, method: str, task_ids: Iterable[bytes]) -> tuple[Pus
 
 
 def resume(actor_id: bytes, task_ids: Iterable[bytes], number: int, caller: bytes = b"") -> tuple[PushActorTask, bytes]:
-    return PushActorTask(b"", actor_id, RESUME, 0, number, kept=1, key=caller), b"".join(task_ids)
+    return PushActorTask(b"", actor_id, RESUME, 0, number, key=caller), b"".join(task_ids)
 
 
 def keys_in(payload: bytes | bytearray | memoryview) -> list[CallKey]:

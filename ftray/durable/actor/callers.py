@@ -49,7 +49,6 @@ class Callers:
         self._numbers: dict[CallerId, int] = {}
         self.closed: deque[Link] = deque()
         """Channels that have closed. Any thread appends."""
-        self._with_store: set[CallerId] = set()
         self._absent = dict.fromkeys(log.callers, 0.0)
         """For each caller without a channel: when to ask next whether it is dead, if it is durable and has no
         replies."""
@@ -81,12 +80,10 @@ class Callers:
             if caller in self._log.callers:
                 self._commits.forget(self._log.replies_to(caller, without=set(unanswered)))
             self._log.set_caller(caller, Address(peer.endpoint, peer.node_id, number if message.key else 0))
-            if message.kept:
-                self._with_store.add(caller)
 
-    def has_store(self, link: Link | None) -> bool:
-        """Whether this channel is served, and its caller takes results in its node's store."""
-        return link is not None and not link.closed and link.tag in self._with_store
+    def is_served(self, link: Link | None) -> bool:
+        """Whether this channel is open, and is its caller's newest."""
+        return link is not None and not link.closed and link.tag in self._links
 
     def on_received(self, link: Link, payload: Any) -> None:
         if link.tag is not STALE:
@@ -98,7 +95,6 @@ class Callers:
         caller, link.tag = link.tag, STALE
         if self._links.get(caller) is link:
             del self._links[caller]
-            self._with_store.discard(caller)
             self._absent[caller] = system.monotonic() + CHECK_S.longest
             soon_s = system.monotonic() + CHECK_S.first
             self._pause_s = CHECK_S.first

@@ -42,7 +42,7 @@ class LargeResults:
         message = call.message
         assert isinstance(reply, Reply)
         needs_log = message.attempt or message.key or message.rerun or call.stored_key
-        may_store = not needs_log and self._callers.has_store(call.link)
+        may_store = not needs_log and self._callers.is_served(call.link)
         for index, value in large.items():
             if may_store and self._store(return_id(message.task_id, index), value, call.link.peer):
                 reply.stored[index] = call.link.peer.node_id, value.size

@@ -82,5 +82,5 @@ def test_a_node_that_cannot_load_its_handlers_refuses_the_query_and_tries_again(
     head = cluster.world.cluster.heads[0]
     head.node.raylet.query_server.register_later(register)
     with pytest.raises(FtrayError, match="cannot load the code that answers queries"):
-        cluster.query(head, "release")
-    assert cluster.query(head, "release")["previous"]
+        cluster.query(head, "start_times")
+    assert cluster.query(head, "start_times")
