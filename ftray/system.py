@@ -210,6 +210,8 @@ pthread_sigmask = _signal.pthread_sigmask
 set_wakeup_fd = signal.set_wakeup_fd
 at_exit = atexit.register
 cancel_at_exit = atexit.unregister
+close_with_process: Callable[[Any], None] = lambda resource: None  # noqa: E731
+"""Tells the simulator of a real resource that the kernel would close when the calling process ends."""
 run_exit_functions = atexit._run_exitfuncs
 collect_garbage = gc.collect
 

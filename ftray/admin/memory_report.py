@@ -106,6 +106,8 @@ class _Join:
 
     def _add_pins(self, row: dict[str, Any]) -> None:
         object_id = row["object_id"]
+        if row.get("locked"):
+            _hold(self._holders, object_id, "a forked child, or a process that has left the node", ["mapped"])
         for client, count in row["pins"].items():
             process = self.processes.get(client)
             name = f"process {client[:12]}, which is gone" if process is None else name_of(process)

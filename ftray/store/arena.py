@@ -10,10 +10,13 @@ In each process, writers share one read-write map of the whole arena, and reader
 through the buffer protocol, so its finalizer runs exactly when the last view is gone. Pages stay mapped, so reading
 reused memory costs no page faults. Tensors and Polars frames use a second map (`private_maps.py`).
 
-For a large object, or without `ctypes`, the window is a map of its own, whose pages leave the process's resident size
+For a large object, the window is a map of its own, whose pages leave the process's resident size
 with the last view. A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python
 3.13, a descriptor, because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a
 copy instead. Values are immutable, so only the zero-copy saving is lost.
+
+A client `enter`s the arena. Before it forks or leaves, it locks the objects of its live windows (`arena_locks.py`), so
+that views stay valid without pins. A process that cannot have locks reads copies.
 
 Rejected: `multiprocessing.shared_memory` (named files, a tracker process); plain slices of the read-only map (no signal
 when an object's last view is gone); `weakref.finalize` (a registry entry and a closure per view; `__del__` is free).
@@ -21,6 +24,7 @@ when an object's last view is gone); `weakref.finalize` (a registry entry and a 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import mmap
 import os
@@ -29,9 +33,12 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
+from weakref import WeakSet
 
+from ftray import system
 from ftray.portability.platforms import IS_LINUX
-from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately, totals
+from ftray.store.arena_locks import FileLock, Reading, lock_readings, presence_range, unlocked_ranges
+from ftray.store.private_maps import PrivateMap, map_privately, totals
 
 if IS_LINUX:  # Clients on other systems import this module, and never reach these calls.
     import fcntl
@@ -45,6 +52,7 @@ F_ADD_SEALS = 1033
 F_SEAL_SEAL = 1
 F_SEAL_SHRINK = 2
 F_SEAL_GROW = 4
+MADV_POPULATE_WRITE = 23
 POPULATE_BYTES: Final = 1 << 20
 FAULT_AROUND_BYTES: Final = 64 * 1024
 """How much the kernel maps for one read of an existing page. A write maps only its own page."""
@@ -131,23 +139,22 @@ def identity_of(fd: int) -> bytes:
 class _ReadMap(mmap.mmap):
     """The map of one object; alive as long as any view of it is."""
 
-    __slots__ = ("arena", "live", "offset", "on_release")
+    __slots__ = ("arena", "offset", "reading")
 
     arena: Arena
     offset: int
     """Where in the arena it starts. Unpickling reads both attributes to ask for a `private_map`."""
-    live: dict[int, None]
-    on_release: Callable[[], None]
+    reading: Reading
 
     def __del__(self) -> None:
         # May run in any thread, in the garbage collector, or with locks held. Each step is atomic.
         try:
-            on_release = self.on_release
+            reading = self.reading
         except AttributeError:
             return  # the constructor failed
-        self.live.pop(id(self), None)
+        del self.arena.own_maps[reading]
         totals.unmapped_bytes += 0 if self.closed else len(self)
-        on_release()
+        self.arena.end_reading(reading)
 
 
 @cache
@@ -157,15 +164,16 @@ def _window_type(size_bytes: int) -> Any:
     class Window(ctypes.Array):  # type: ignore[type-arg]
         """All of an arena, for one reader; alive as long as any of its views is."""
 
-        __slots__ = ("arena", "memory", "on_release")
+        __slots__ = ("arena", "memory", "reading")
         _type_ = ctypes.c_ubyte
         _length_ = size_bytes
         offset = 0
         """The window's offset in `arena`, as in `_ReadMap`."""
-        on_release: Callable[[], None]
+        arena: Arena
+        reading: Reading
 
         def __del__(self) -> None:
-            self.on_release()
+            self.arena.end_reading(self.reading)
 
     return Window
 
@@ -185,18 +193,21 @@ class _SharedMap:
             raise OSError("the map cannot be made read-only")
         self._window_at = _window_type(size_bytes).from_address
 
-    def view(self, arena: Arena, offset: int, size: int, on_release: Callable[[], None]) -> memoryview:
+    def view(self, arena: Arena, reading: Reading) -> memoryview:
         window = self._window_at(self._address)
         window.arena = arena
         window.memory = self._memory
-        window.on_release = on_release
-        return memoryview(window).cast("B")[offset : offset + size].toreadonly()
+        window.reading = reading
+        return memoryview(window).cast("B")[reading.offset : reading.offset + reading.size].toreadonly()
 
 
 class Arena:
     """One process's access to a node's shared memory. Sizes and offsets are in bytes."""
 
-    __slots__ = ("fd", "size_bytes", "maps_max", "shared_bytes_max", "_live", "_mapped_bytes", "_shared", "_write_map")
+    __slots__ = (
+        "__weakref__", "fd", "size_bytes", "maps_max", "own_maps", "presence", "shared_bytes_max", "_has_left",
+        "_mapped_bytes", "_readings", "_shared", "_write_map",
+    )  # fmt: skip
 
     def __init__(self, fd: int, size_bytes: int) -> None:
         """Takes ownership of the descriptor. Raises ValueError if its file is too small, OSError if it is invalid."""
@@ -212,7 +223,12 @@ class Arena:
             descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
             if descriptors != resource.RLIM_INFINITY:
                 self.maps_max = min(MAPS_MAX, descriptors // 2)
-        self._live: dict[int, None] = {}
+        self._readings: dict[Reading, None] = {}
+        self.own_maps: dict[Reading, None] = {}
+        """The readings whose windows are maps of their own."""
+        self.presence: FileLock | None = None
+        """A thread refers to this lock while it copies, in case another thread leaves meanwhile."""
+        self._has_left = False
         self._write_map: mmap.mmap | None = None
         self._mapped_bytes = 0
         """The highest offset that this process has populated in its write map."""
@@ -240,6 +256,42 @@ class Arena:
         except BaseException:
             os.close(fd)
             raise
+
+    def enter(self, worker_id: bytes) -> None:
+        """Takes a client's presence lock."""
+        try:
+            self.presence = FileLock(self.fd, [presence_range(worker_id, system.getpid())])
+        except (OSError, ImportError):
+            self.shared_bytes_max = self.maps_max = 0
+        _entered.add(self)
+
+    def leave(self) -> None:
+        """Ends all access but that of the live views, which stay valid; idempotent."""
+        if not self._has_left:
+            self._has_left = True
+            self.lock_views()
+            self.presence = None
+
+    def lock_views(self) -> None:
+        """Makes the live views independent of their pins."""
+        if (presence := self.presence) is not None:
+            self._lock(list(self._readings), presence)
+
+    def _lock(self, readings: list[Reading], presence: FileLock) -> None:
+        try:
+            lock_readings(self.fd, readings)
+        except OSError:  # Without free descriptors or maps, the views keep the pins and the presence instead.
+            for reading in readings:
+                if reading.lock is None:
+                    reading.on_release = None
+                    reading.lock = presence
+
+    def close_in_child(self) -> None:
+        """Leaves only the inherited views to a forked child."""
+        presence, self.presence = self.presence, None
+        if presence is not None and not any(reading.lock is presence for reading in list(self._readings)):
+            presence.close()  # The frame of a thread that does not exist here may refer to it.
+        self.close()
 
     def write_view(self, offset: int, size: int, fresh: bool = False) -> memoryview:
         """A writable view, for the creator of an object until it is sealed. Raises ValueError outside of the arena.
@@ -292,43 +344,65 @@ class Arena:
         `on_release` is called once, when the last view is gone. It may run anywhere, including the garbage collector,
         so it may only append to a deque. For an empty object or a copy, it is called before this returns.
         """
+        presence = self.presence
         self._check(offset, size)
-        if 0 < size <= self.shared_bytes_max:
+        reading = Reading(offset, size, on_release)
+        view = self._window(reading) if size else None
+        if view is None:
+            view = memoryview(bytes(self.write_view(offset, size)) if size else b"")
+            on_release()
+            return view
+        self._readings[reading] = None
+        if (_forks or self._has_left) and presence is not None:  # Another thread has just locked the other views.
+            self._lock([reading], presence)
+        return view
+
+    def _window(self, reading: Reading) -> memoryview | None:
+        """A view on a new window. None if the process has no descriptors or maps left."""
+        if reading.size <= self.shared_bytes_max:
             try:
                 shared = self._shared = self._shared or _SharedMap(self.fd, self.size_bytes)
             except (OSError, ImportError):
                 self.shared_bytes_max = 0
             else:
-                return shared.view(self, offset, size, on_release)
-        if size and len(self._live) < self.maps_max:
-            before = offset % mmap.ALLOCATIONGRANULARITY
-            try:
-                if sys.version_info >= (3, 13):
-                    mapped = _ReadMap(
-                        self.fd, before + size, mmap.MAP_SHARED, mmap.PROT_READ, offset=offset - before, trackfd=False
-                    )
-                else:
-                    mapped = _ReadMap(self.fd, before + size, mmap.MAP_SHARED, mmap.PROT_READ, offset=offset - before)
-            except OSError:
-                pass  # no descriptors or no maps left: a copy
-            else:
-                self._live[id(mapped)] = None
-                mapped.arena = self
-                mapped.offset = offset - before
-                mapped.live = self._live
-                mapped.on_release = on_release
-                view = memoryview(mapped)
-                return view[before:] if before else view
-        copied = memoryview(bytes(self.write_view(offset, size)) if size else b"")
-        on_release()
-        return copied
+                return shared.view(self, reading)
+        if len(self.own_maps) >= self.maps_max:
+            return None
+        before = reading.offset % mmap.ALLOCATIONGRANULARITY
+        offset = reading.offset - before
+        untracked: dict[str, Any] = {"trackfd": False} if sys.version_info >= (3, 13) else {}
+        try:
+            mapped = _ReadMap(
+                self.fd, before + reading.size, mmap.MAP_SHARED, mmap.PROT_READ, offset=offset, **untracked
+            )
+        except OSError:
+            return None
+        self.own_maps[reading] = None
+        mapped.arena = self
+        mapped.offset = offset
+        mapped.reading = reading
+        return memoryview(mapped)[before:]
+
+    def end_reading(self, reading: Reading) -> None:
+        """Called by the finalizer of a window."""
+        self._readings.pop(reading, None)
+        reading.lock = None
+        if reading.on_release is not None:
+            reading.on_release()
 
     def private_map(self, offset: int, size: int, pin: object) -> PrivateMap | None:
         """A copy-on-write map of a part of an object that `pin` keeps. None if no map can be had."""
         return None if self.fd < 0 else map_privately(self.fd, offset, size, pin)
 
+    def discard_unlocked(self) -> None:
+        """Frees the memory that no process may use, when the node ends. One view would otherwise keep all of it."""
+        with contextlib.suppress(OSError), mmap.mmap(self.fd, self.size_bytes) as memory:
+            for start, end in unlocked_ranges(self.fd, self.size_bytes):
+                memory.madvise(mmap.MADV_REMOVE, start, end - start)
+
     def close(self) -> None:
-        """Closes the descriptor; idempotent. Live views stay valid and still call `on_release`."""
+        """Leaves, and closes the descriptor; idempotent. Live views stay valid and still call `on_release`."""
+        self.leave()
         if self.fd >= 0:
             write_map, self._write_map, self._shared = self._write_map, None, None
             if write_map is not None:
@@ -340,7 +414,33 @@ class Arena:
             self.fd = -1
 
     def _check(self, offset: int, size: int) -> None:
-        if self.fd < 0:
+        if self._has_left:
             raise ValueError("the arena is closed")
         if offset < 0 or size < 0 or offset + size > self.size_bytes:
             raise ValueError(f"{size} bytes at {offset} are outside of an arena of {self.size_bytes} bytes")
+
+
+# --- forks ------------------------------------------------------------------------------------------------------------
+
+_entered: WeakSet[Arena] = WeakSet()
+_forks: list[None] = []
+"""One item for each thread that is forking."""
+
+
+def _before_fork() -> None:
+    _forks.append(None)
+    for arena in list(_entered):
+        arena.lock_views()
+
+
+def _after_fork_in_child() -> None:
+    _forks.clear()
+    for arena in list(_entered):
+        arena.close_in_child()
+
+
+def _after_fork_in_parent() -> None:
+    del _forks[-1:]
+
+
+system.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

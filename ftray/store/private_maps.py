@@ -1,30 +1,21 @@
 """Copy-on-write maps of parts of stored objects, for values that must behave like the reader's own memory.
 
-Role: shell. A page that was not written still shows the arena, so a private map keeps its object pinned. It is
-*detached* before that pin can end without it: when the session ends, and before a fork, since a child holds no pins.
-Detaching copies the remaining pages in place.
+Role: shell. A page that was not written still shows the arena, so a private map keeps a view of its object.
 
 Rejected: Python's `mmap` (before 3.13 each map takes a descriptor, and a model has hundreds of tensors).
 """
 
 from __future__ import annotations
 
-import errno
-import logging
 import mmap
-import os
 import sys
-import weakref
 from functools import cache
 from typing import Any, Final
 
-MADV_POPULATE_WRITE: Final = 23
-"""Missing in a Python that was built with an old C library."""
 PRIVATE_MAPS_MAX: Final = 16_384
 
-log = logging.getLogger("ftray.store")
-
-_maps: dict[int, weakref.ref[PrivateMap]] = {}
+_maps: set[int] = set()
+"""The addresses of the live maps."""
 
 
 class _Totals:
@@ -45,43 +36,24 @@ def libc() -> Any:
     library.mmap.restype = c_ssize_t
     library.munmap.argtypes = (c_size_t, c_size_t)
     library.madvise.argtypes = (c_size_t, c_size_t, c_int)
-    os.register_at_fork(before=detach_all)
     return library
 
 
 class PrivateMap:
     """The bytes at `address` are valid while this object lives."""
 
-    __slots__ = ("__weakref__", "_base", "_pin", "_size", "address")
+    __slots__ = ("_base", "_pin", "_size", "address")
 
     def __init__(self, base: int, before: int, size: int, pin: object) -> None:
         self._base = base
         self._size = before + size
         self._pin = pin
         self.address = base + before
-        _maps[base] = weakref.ref(self)
-
-    def detach(self) -> None:
-        import ctypes
-
-        if self._pin is None:
-            return
-        if libc().madvise(self._base, self._size, MADV_POPULATE_WRITE):
-            if (code := ctypes.get_errno()) != errno.EINVAL:
-                log.warning(
-                    "a tensor or column of %d bytes cannot be copied out of the object store (%s), and may change when "
-                    "the store reuses its memory",
-                    self._size,
-                    os.strerror(code),
-                )
-                return
-            pages = memoryview((ctypes.c_char * self._size).from_address(self._base)).cast("B")[:: mmap.PAGESIZE]
-            pages[:] = pages.tobytes()  # before Linux 5.14
-        self._pin = None
+        _maps.add(base)
 
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
         if not is_finalizing():
-            del _maps[self._base]
+            _maps.remove(self._base)
             totals.unmapped_bytes += self._size
             libc().munmap(self._base, self._size)
 
@@ -93,10 +65,3 @@ def map_privately(fd: int, offset: int, size: int, pin: object) -> PrivateMap | 
     before = offset % mmap.PAGESIZE
     base = libc().mmap(0, before + size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, fd, offset - before)
     return None if base == -1 else PrivateMap(base, before, size, pin)
-
-
-def detach_all() -> None:
-    """Makes all private maps of this process independent of the arena, and gives up their pins."""
-    for reference in list(_maps.values()):
-        if (mapped := reference()) is not None:
-            mapped.detach()

@@ -12,9 +12,16 @@ import msgspec
 
 DISK: Final = b""
 """The pseudo-client that pins objects during disk I/O, so that they are not moved."""
+HOLDER_PREFIX: Final = b"locked: "
+"""The start of the ids of holders: pseudo-clients that pin objects for processes that are not clients."""
 NOWHERE: Final = -1
 """The offset of an object that is not in memory."""
 IDLE, SPILLING, RESTORING, TRIMMING = range(4)
+
+
+def is_process(client: bytes) -> bool:
+    """False for the pseudo-clients."""
+    return client != DISK and not client.startswith(HOLDER_PREFIX)
 
 
 class StoreError(Exception):
@@ -148,6 +155,8 @@ class ObjectRow(NamedTuple):
     """Pins by client."""
     on_disk: bool = False
     """Whether the object has a file."""
+    locked: bool = False
+    """Whether a holder has pinned it."""
 
 
 class Loan(msgspec.Struct, eq=False):
@@ -200,7 +209,7 @@ class StoredObject(msgspec.Struct, eq=False):
             state = "spilling" if self.busy == SPILLING else "restoring"
         else:
             state = "spilled" if self.offset == NOWHERE else "sealed"
-        pins = {client: count for client, count in self.pins.items() if client != DISK}
-        return ObjectRow(
-            self.object_id, self.offset, self.size, state, self.owner, self.creator, self.primary, pins, self.file != 0
-        )
+        pins = {client: count for client, count in self.pins.items() if is_process(client)}
+        locked = any(client.startswith(HOLDER_PREFIX) for client in self.pins)
+        identity = self.object_id, self.offset, self.size
+        return ObjectRow(*identity, state, self.owner, self.creator, self.primary, pins, self.file != 0, locked)

@@ -8,6 +8,8 @@ Rules:
 - A *client pin* lets a process read the bytes. Pins are counted per client, and a client's death drops only its own.
   The *primary pin* is the owner's: it marks the copy that must not be lost.
 - Memory is reused only when no pin is left. A freed object cannot be pinned again, but existing readers continue.
+- A *holder* is a pseudo-client for processes that may use memory without being clients, such as a reader's forked
+  child. It takes over pins and loans before they end.
 - An object with neither pin is a cached copy. Those are evicted least recently released first, and only if that frees
   enough space for the new object.
 - A primary without client pins may be **spilled**. `begin_spill` picks the least recently released one and the shell
@@ -63,6 +65,7 @@ from ftray.store.records import (
     StoreError,
     StoreStats,
     Unsealed,
+    is_process,
 )
 
 
@@ -444,6 +447,32 @@ class ObjectTable:
             entry.allocated_bytes = allocated_bytes
         self._drop_pins(entry, DISK)
 
+    # --- holders -----------------------------------------------------------------------------------------------------
+
+    def pinned_by(self, client: bytes, object_ids: Iterable[bytes] | None = None) -> list[StoredObject]:
+        """The generations that use memory and that a client has pinned; with `object_ids`, only those of these ids."""
+        pinned = self._clients.get(client, {})
+        entries = pinned if object_ids is None else [each for x in object_ids for each in self._generations(x)]
+        return [each for each in entries if each in pinned and each.size and each.offset != NOWHERE]
+
+    def has_pins(self, client: bytes) -> bool:
+        return client in self._clients
+
+    def hold(self, entries: Iterable[StoredObject], holder: bytes) -> None:
+        """Adds a holder's pin to pinned generations. The creator of an unsealed one has to be dropped next."""
+        for entry in entries:
+            self._add_pin(entry, holder)
+
+    def unhold(self, entries: Iterable[StoredObject], holder: bytes) -> None:
+        for entry in entries:
+            self._drop_pins(entry, holder)
+
+    def move_loans(self, client: bytes, holder: bytes) -> None:
+        """Keeps a client's loans allocated until the holder is dropped."""
+        for loan in self._loans:
+            if loan.client == client:
+                loan.client = holder
+
     # --- deaths ------------------------------------------------------------------------------------------------------
 
     def drop_client(self, client: bytes) -> list[bytes]:
@@ -485,9 +514,9 @@ class ObjectTable:
                 yield entry.object_id, entry.size, entry.owner
 
     def pinning_clients(self) -> list[bytes]:
-        """Clients that have pins or loans."""
+        """Clients that have pins or loans, without the pseudo-clients."""
         clients = dict.fromkeys((*self._clients, *(loan.client for loan in self._loans)))
-        return [client for client in clients if client != DISK]
+        return [client for client in clients if is_process(client)]
 
     def size_of(self, object_id: bytes) -> int:
         """The size of a current object. Raises KeyError for others."""
@@ -672,11 +701,12 @@ class ObjectTable:
             self.spillable_bytes += entry.allocated_bytes
 
     def _undo(self, entry: StoredObject) -> None:
-        """Aborts a creation, whose only pin is its creator's."""
+        """Aborts a creation. Its memory stays allocated if a holder has pinned it."""
         if not entry.file:
             self.creating_bytes -= entry.allocated_bytes
         if not entry.freed:
             self._mark_freed(entry)
+        entry.sealed = True  # Nobody can seal or abort it any more.
         self._drop_pins(entry, entry.creator)
 
     def _mark_freed(self, entry: StoredObject) -> None:

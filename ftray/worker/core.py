@@ -335,6 +335,8 @@ class Core:
         self.runtime.close_reason = str(error).removesuffix(f"\n{LocalRayletDiedError.says}")  # Each error adds it.
         self.raylet.fail_all(error)
         self.objects.copies.close()
+        if self.objects.arena is not None:
+            self.objects.arena.leave()
         # Newest first: else a failed argument would give another error to what depends on it, as to an actor's calls.
         for object_id, entry in reversed(list(self.runtime.entries.items())):
             if entry.state is PENDING:

@@ -29,7 +29,6 @@ from ftray.runtime_env import HOOKS_VARIABLE, PRELOAD_VARIABLE, THREAD_VARIABLES
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.serialization.errors import FULL_VARIABLE
 from ftray.store.arena import Arena
-from ftray.store.private_maps import detach_all
 from ftray.wire.background import PlainLoop
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
@@ -280,7 +279,6 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available. `failure` is what has ended the program."""
     core_module.set_core(None)
-    detach_all()  # the node may reuse their memory as soon as this process has left
     if core.checkpoints is not None:
         core.checkpoints.close(is_finished=failure is None and sys.exception() is None and not core.runtime.closed)
     outcome = job_failed(core.runtime, failure) if failure is not None else None

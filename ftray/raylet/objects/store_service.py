@@ -9,7 +9,8 @@ Rules:
 - A creation waits for free space as `store/spilling.py` decides. The text of a refusal is built here.
 - Clients with loans store objects unseen (`store/ledger.py`). So each operation that depends on which objects exist
   begins with `_read_ledgers`.
-- A dead process's pins are released, and its objects freed.
+- A dead process's pins are released, and its objects freed. Memory that some process has locked is not reused
+  (`locked_memory.py`).
 - A client's mistakes (an extra release, another client's object) are logged and ignored.
 
 Rejected: refusing at once when the store is full (a reader may release a moment later); waiting for ever (a program
@@ -33,6 +34,7 @@ from ftray.config import Config
 from ftray.ids import object_id_of, short
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
+from ftray.raylet.objects.locked_memory import LockedMemory
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store import spilling
 from ftray.store.arena import Arena
@@ -89,6 +91,7 @@ class StoreService:
         self.table = self._store.table
         """For audits, and for changes that wake no request."""
         self.arena = arena
+        self._locked = LockedMemory(reactor, arena, self.table, self._run_effects)
         self._files = SpillFiles(services, spill_directory, arena, self._on_disk_done)
         self._spill_directory = spill_directory
         self._measure_disk_ms = 0.0
@@ -210,10 +213,10 @@ class StoreService:
         if self._read_ledgers():
             self._reactor.call_later(0, self._run_effects)
 
-    def _end_loan(self, number: int) -> None:
+    def _close_ledger(self, number: int) -> Loan:
         ledger, loan, _ = self._loans.pop(number)
         ledger.close()
-        self.table.end_loan(loan)
+        return loan
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -241,7 +244,8 @@ class StoreService:
         """Releases a client's pins, and perhaps its loan."""
         self._read_ledgers()
         if message.loan in self._loans and self._loans[message.loan][2] is client:
-            self._end_loan(message.loan)
+            self.table.end_loan(self._close_ledger(message.loan))
+        self._locked.before_release(client.worker_id, message.object_ids)
         for object_id in message.object_ids:
             try:
                 self._store.release(object_id, client.worker_id)
@@ -256,14 +260,18 @@ class StoreService:
     def on_client_gone(self, client: Client, has_successor: bool = False) -> None:
         """Drops a dead process's pins and unsealed objects, and its own objects unless it has a successor."""
         self._read_ledgers()
-        for number in [number for number, (_, _, each) in self._loans.items() if each is client]:
-            self._end_loan(number)
+        self._before_drop(client)
         self._clients.pop(client.worker_id, None)
         if not has_successor:
             self._remote_owners.pop(client.worker_id, None)
             self.note_dead(client.worker_id)
         self._store.drop_client(client.worker_id, has_successor)
         self._run_effects()
+
+    def _before_drop(self, client: Client) -> None:
+        for number in [number for number, (_, loan, _) in self._loans.items() if loan.client == client.worker_id]:
+            self._close_ledger(number)
+        self._locked.before_drop(client.worker_id, client.pid)
 
     def note_dead(self, owner: bytes) -> None:
         """An owner has died without a successor. Actors may still finish its calls, and store their results."""
@@ -286,8 +294,8 @@ class StoreService:
         """Frees the objects of a dead remote owner."""
         self._read_ledgers()
         self._remote_owners.pop(owner, None)
-        for number in [number for number, (_, loan, _) in self._loans.items() if loan.client == owner]:
-            self._end_loan(number)  # its pins go too
+        if owner in self._clients:
+            self._before_drop(self._clients[owner])
         self._store.drop_client(owner)
         self._run_effects()
 
@@ -389,6 +397,7 @@ class StoreService:
         self._store.limits = limits
 
     def _tick(self) -> None:
+        self._locked.release_unlocked()
         self._run_effects()
         if (since_ms := self._store.stuck_since_ms) is not None:
             self.on_stuck(since_ms)

@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable
 from types import FrameType
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 from ftray import system
 from ftray.sim.kernel.descriptors import Description, Inode, NullDevice, RawOutput, os_error
@@ -139,6 +140,8 @@ class Process:
         self.cwd = "/"
         self.library_state: tuple[Any, ...] = ()
         self.streams: tuple[Any, Any] = _text_stream(1), _text_stream(2)
+        self.real_resources: WeakSet[Any] = WeakSet()
+        """What the process has in the real kernel, and closes when it ends."""
         self.fds: dict[int, Description] = {}
         if parent is None:
             self.locals = [vars(type(state)()) for state in system.PROCESS_LOCALS]
@@ -204,6 +207,8 @@ class Process:
         self.status = status
         for fd in list(self.fds):
             self.close(fd)
+        for resource in self.real_resources:
+            resource.close()
         for child in self.children.values():
             child.parent = None
             if child.status is not None:

@@ -142,6 +142,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "set_signal_handler": _set_handler,
         "get_signal_handler": lambda signum: _process().handlers.get(signum, signal.SIG_DFL),
         "at_exit": lambda function: _process().exit_functions.append(function),
+        "close_with_process": lambda resource: _process().real_resources.add(resource),
         "cancel_at_exit": _cancel_at_exit,
         "run_exit_functions": _run_exit_functions,
         "collect_garbage": gc.collect,

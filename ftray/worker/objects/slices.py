@@ -99,6 +99,7 @@ class SliceRead:
         pinned: m.ObjectsPinned = self._raylet.ask(ask, _left(deadline_s))
         try:
             found = read_pinned(arena.fd, wanted, pinned.places, pinned.files, pinned.lost)
+            runtime.check_open()  # Otherwise the node may have reused the memory during the read.
         finally:
             with runtime.lock:
                 held = tuple(x for x, (offset, _) in zip(object_ids, pinned.places) if offset != -1)

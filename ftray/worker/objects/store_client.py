@@ -8,6 +8,8 @@ the entry and the last zero-copy view are gone (`arena.read_view` reports that),
 there is no view (`on_store_pressure`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object
 that does not fit in memory is written to a file, and read from there into private memory.
 
+Views outlive their pins: in a forked child, and after the session, locks protect them (`store/arena_locks.py`).
+
 Readers name objects. Each read takes an object's location once, and from there on uses the id of that value.
 
 Rejected: a pin per view (two messages per `get`); copying on `get` (20 ms for an 80 MB array); no pin without a view (a
@@ -129,6 +131,7 @@ class StoreClient:
 
     def attach(self, arena: Arena) -> None:
         self.arena = arena
+        arena.enter(self.runtime.worker_id)
         share = arena.size_bytes // STORE_SHARES
         self._idle_bytes_max = min(IDLE_BYTES_MAX, share)
         self._freed_bytes_max = min(FREED_BYTES_MAX, share)
@@ -245,8 +248,11 @@ class StoreClient:
         arena = self.arena
         assert arena is not None
         unviewed = self.runtime.unviewed
-        view: memoryview = arena.read_view(pin.offset, pin.size, lambda: unviewed.append(object_id))
-        return view
+        try:
+            return arena.read_view(pin.offset, pin.size, lambda: unviewed.append(object_id))
+        except ValueError:
+            self.runtime.check_open()
+            raise
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -308,6 +314,7 @@ class StoreClient:
                 self._accept_loan(created.loan)
             self._copy(serialized, created.offset, created.fresh)
         except BaseException:
+            runtime.check_open()
             self._abort(m.AbortObject(object_id))
             raise
         with runtime.lock:
@@ -328,6 +335,7 @@ class StoreClient:
         try:
             self._copy(serialized, offset, offset + size // 2 >= loan.fresh_from)
             with runtime.lock:
+                runtime.check_open()  # The ledger's page may have another use by now.
                 loan.record(size, object_id, owner, owner_node)
                 self._on_written(object_id, Pin(offset, size), keep)
         finally:
@@ -336,6 +344,8 @@ class StoreClient:
     def _copy(self, serialized: Serialized, offset: int, fresh: bool) -> None:
         arena = self.arena
         assert arena is not None
+        _presence = arena.presence  # Keeps this memory from reuse, if another thread ends the session meanwhile.
+        self.runtime.check_open()
         target = arena.write_view(offset, serialized.size, fresh)
         if fresh:  # A page that is written whole by the kernel need not be cleared first, and costs no page fault.
             serialized.write_into(target, lambda position, data: arena.write_at(offset + position, data))

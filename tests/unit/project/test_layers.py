@@ -81,6 +81,7 @@ SHELLS_IN_LOGIC_PACKAGES = (
     "ftray.durable.replication.repair",
     "ftray.durable.replication.shell",
     "ftray.store.arena",
+    "ftray.store.arena_locks",
     "ftray.store.containers",
     "ftray.store.private_maps",
     "ftray.store.same_machine",

@@ -73,12 +73,12 @@ def test_the_callback_comes_with_the_last_of_all_views(arena: Arena) -> None:
     bytes_of_part = part.data[:1]
     del array
     assert part[1, 4] == 19.0
-    assert len(arena._live) == (0 if arena.shared_bytes_max else 1)
+    assert len(arena.own_maps) == (0 if arena.shared_bytes_max else 1)
     del part
     assert not released
     del bytes_of_part
     assert list(released) == [7]
-    assert len(arena._live) == 0
+    assert len(arena.own_maps) == 0
 
 
 def test_a_view_in_a_cycle_reports_its_release_when_collected(arena: Arena) -> None:
@@ -317,7 +317,7 @@ cycle = [arena.read_view(8192, 8, lambda: released.append(3))]
 cycle.append(cycle)
 writer = arena.write_view(0, 8)
 sys.modules["kept"] = array
-print("alive", len(arena._live))
+print("alive", len(arena.own_maps))
 """
 
 

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import pytest
 
 from ftray.serialization.memory import private_view
-from ftray.store import private_maps
 from ftray.store.arena import Arena
 
 DATA = bytes(range(251)) * 80
@@ -36,16 +35,6 @@ def test_a_write_changes_only_that_view_which_keeps_the_pin(arena: Arena, object
     assert not released
     del second
     assert released
-
-
-@pytest.mark.parametrize("advice", [private_maps.MADV_POPULATE_WRITE, 9_999], ids=["populate", "old kernel"])
-def test_a_detached_view_needs_no_pin(arena: Arena, advice: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(private_maps, "MADV_POPULATE_WRITE", advice)
-    released = []
-    view = private_view(arena.read_view(9_000, len(DATA), lambda: released.append(True)))
-    private_maps.detach_all()
-    arena.write_view(9_000, len(DATA))[:] = bytes(len(DATA))
-    assert released and view == DATA
 
 
 def test_other_memory_has_no_private_view(arena: Arena) -> None:
