@@ -191,15 +191,6 @@ class UserCodeException(FtrayError):
     """User code raised. This is the base of `TaskError`, and libraries raise it `from` an error of their user's code;
     `retry_exceptions` then also applies to that cause."""
 
-    def __init__(self, message: str = "", *details: Any, error_message: str | None = None, **fields: Any) -> None:
-        """Takes a message, or the arguments of `TaskError`, whose alias this name was in an earlier release."""
-        super().__init__(message, error_message=error_message)
-        if details or fields:
-            error = TaskError(fields.pop("function_name", message), *details, **fields)
-            self.args = (str(error),)
-            self.__cause__ = error.cause
-            vars(self).update(vars(error))
-
 
 class TaskError(UserCodeException):
     """A task or actor method raised. Fix what the remote traceback shows, or allow retries with `retry_exceptions=`.
