@@ -3,7 +3,7 @@
 Role: pure. The normal form is Ray's dict, with one logical line per entry of `packages`. Until the files are read
 (`raylet/runtime_envs/requirement_files.py`), `packages` may be a path instead. Reading adds two keys: `constraints`,
 the lines of `-c` files, and `variables`, the submitter's values of each `${NAME}`. The latter also has
-the uploaded packages of local archives (`sent_name`), because the previous release refuses further keys.
+the uploaded packages of local archives (`sent_name`).
 
 Rule: no error of this module repeats a credential.
 

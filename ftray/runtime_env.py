@@ -69,7 +69,7 @@ FOR_NODES = (PROJECT_VARIABLE, FILES_OWNER_VARIABLE)
 """The entries of `env_vars` that ftray adds for nodes to read. Workers do not get them as variables."""
 
 SETUP = "the set-up of its runtime environment"
-"""The `DeathCauseRecord.what` of an actor whose environment setup failed. Other releases compare its spelling."""
+"""The `DeathCauseRecord.what` of an actor whose environment setup failed. Journals contain its spelling."""
 
 PRELOAD_VARIABLE = "FTRAY_PRELOAD_LIBRARIES"
 """The variable that turns preloading off. With "0" in `env_vars`, the workers of that environment are not preloaded."""

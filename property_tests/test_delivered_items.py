@@ -30,7 +30,7 @@ def test_a_difference_shows_before_the_retry_passes_the_reader(count, data):
     assert changed == count
 
 
-def test_the_items_of_the_previous_release_have_no_digests_and_are_not_compared():
+def test_items_without_digests_are_not_compared():
     for first, second in [(0, 7), (7, 0)]:
         delivered = DeliveredItems()
         delivered.add(item(0, 0, first), 0)

@@ -1,7 +1,7 @@
 """What a driver tells the nodes about its project.
 
 Role: pure. A `Project` travels as JSON in the variable `PROJECT_VARIABLE` of the job's runtime environment. So every
-task inherits it, whatever fields the task sets, and a node of the previous release ignores it.
+task inherits it, whatever fields the task sets.
 
 Rejected: filling in `working_dir` and `uv` (tasks on a shared disk would write into a copy instead of the user's
 folder, a task's own `pip` would replace the project, and the keys of checkpoints would change).

@@ -298,9 +298,8 @@ class Raylet:
         owners = self.succession.owners
         leases = dict.fromkeys(sorted(owners.pending()), ()) | self.demand.leases_at(node_id)
         successors = map(owners.announcement, owners.announced())
-        hello = n.NodeHello(self.info.node_id, leases, node_id)
-        hello.incarnation, hello.to_incarnation = self.peers.incarnation, self.peers.alive[node_id].incarnation
-        return [hello, *successors]
+        incarnations = self.peers.alive[node_id].incarnation, self.peers.incarnation
+        return [n.NodeHello(self.info.node_id, leases, node_id, *incarnations), *successors]
 
     def _needed(self) -> list[bytes]:
         parts = (self.demand, self.leases, self.pulls, self.slices, self.prefetches, self.replicas, self.relay)

@@ -1,7 +1,7 @@
 """A *pointer*: the small value that an owner keeps for a return whose data is a slice of a container.
 
-Role: pure in effect. It is a pickle of `deserialize(get(container)[index])`, so any code and any release that loads it
-gets the right value, and the reference inside keeps the container. The runtime recognises it, and reads only the slice
+Role: pure in effect. It is a pickle of `deserialize(get(container)[index])`, so any code that loads it gets the right
+value, and the reference inside keeps the container. The runtime recognises it, and reads only the slice
 (`store/containers.py`). Pointers are stored in durable actors' logs, so the names in them must stay importable.
 """
 

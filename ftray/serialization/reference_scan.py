@@ -3,8 +3,8 @@
 Role: pickling shell. Every class and function in the pickle is replaced by one that does nothing, so no module is
 imported and no user code runs. The scan is therefore safe under the runtime's lock.
 
-Rejected: listing the references in each call's header (all calls would pay for what only a crash needs, and those of
-the previous release lack the list); `pickletools` (it takes a microsecond for each opcode).
+Rejected: listing the references in each call's header (all calls would pay for what only a crash needs); `pickletools`
+(it takes a microsecond for each opcode).
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class DeliveredItems:
         """Stored items before this index were made while the cluster had one node, and have only samples."""
         self.has_samples = False
         self._is_comparable = True
-        """False once a worker has sent an item without the digest that it needs."""
+        """False once a worker has sent an item without the digest that it needs, as a durable actor does."""
 
     def add(self, item: TaskYield, taken: int) -> None:
         """Records the next new item."""

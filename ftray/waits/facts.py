@@ -161,7 +161,6 @@ class ProcessFactsWanted(ProcessQuery[ProcessFacts]):
     """A node's query to one of its processes."""
 
     what = "wait_facts"
-    sends_raw_bytes = True
     task_ids: list[bytes]
     samples: bool
 

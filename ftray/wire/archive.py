@@ -3,8 +3,8 @@
 Role: pure data. A head sends `FollowArchive` to a node once, and gets an `Update` whenever there is something new.
 Readers send the other queries of the archive (`node_queries.py`) to the heads. All replies are MessagePack.
 
-Rejected: nodes that push (each would have to learn which heads exist and which release they run; a head of the previous
-release just never asks); the GCS's log (each line of output would be synced to the heads' disks).
+Rejected: nodes that push (each would have to learn which heads exist); the GCS's log (each line of output would
+be synced to the heads' disks).
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ class NodeHello(Message, tag=100):
 
     node_id: bytes
     leases: dict[bytes, tuple[int, ...]]
-    to_node: bytes = b""
+    to_node: bytes
     """The intended receiver: another node may have its address by now."""
-    to_incarnation: int = 0
+    to_incarnation: int
     """The incarnation of `to_node`, as the sender knows it."""
-    incarnation: int = 0
+    incarnation: int
     """The sender's incarnation."""
 
 

@@ -80,7 +80,6 @@ class GetStoreSizes(NodeQuery["answers.StoreSizes"]):
 
 class GetObjectCopies(NodeQuery["answers.ObjectCopies"]):
     what = "object_copies"
-    sends_raw_bytes = True
     object_ids: list[bytes]
 
 
@@ -130,7 +129,6 @@ class Relay(NodeQuery[Any]):
     """Passes a query to another live node, and returns its answer undecoded."""
 
     what = "relay"
-    sends_raw_bytes = True
     endpoint: str
     relayed: str = field(name="what")
     arguments: dict[str, Any]
@@ -303,7 +301,6 @@ class AddToHistory(NodeQuery[None]):
 
     what = "record_history"
     changes_node = True
-    sends_raw_bytes = True
     batch: bytes
 
 

@@ -34,11 +34,9 @@ Q_co = TypeVar("Q_co", covariant=True)
 
 class TypedQuery(msgspec.Struct, Generic[A], omit_defaults=True):
     what: ClassVar[str]
-    sends_raw_bytes: ClassVar[bool] = False
-    """Whether arguments of the type `bytes` travel as they are. Otherwise they travel as Base64."""
 
     def wire_arguments(self) -> dict[str, Any]:
-        arguments: dict[str, Any] = msgspec.to_builtins(self, builtin_types=(bytes,) if self.sends_raw_bytes else ())
+        arguments: dict[str, Any] = msgspec.to_builtins(self, builtin_types=(bytes,))
         return arguments
 
     @classmethod

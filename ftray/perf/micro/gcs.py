@@ -21,6 +21,7 @@ from ftray.cluster_utils import Cluster
 from ftray.config import Config
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import Table, kv_key
 from ftray.perf.micro.measures import SETTLE_S, SLICE_S, WARM_UP_S, Samples
 from ftray.perf.processes import cpu_percent
@@ -28,8 +29,7 @@ from ftray.session import signals
 from ftray.wire.handshake import cluster_id_of
 from ftray.wire.reactor import Reactor
 
-NAMESPACE: Any = "benchmark"
-"""The previous release, on which `--other` runs this module, lacks the type of namespaces."""
+NAMESPACE = Namespace("benchmark")
 HEADS = 3
 WRITES = 200
 """The writes per latency sample, which is their median."""

@@ -1,7 +1,7 @@
 """Queries that a raylet sends to any node, itself included, and that may go unanswered.
 
 Role: shell, under the reactor's lock. Another node gets them as a CLI client's queries. So they need no link between
-the raylets, and a node of the previous release just refuses them.
+the raylets.
 """
 
 from __future__ import annotations

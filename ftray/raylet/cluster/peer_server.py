@@ -99,7 +99,7 @@ class PeerServer:
         links = self._peers.inbound
         why = self._peers.dead.get(node_id)
         peer = self._peers.alive.get(node_id)
-        if message.to_node not in (b"", self._node_id):
+        if message.to_node != self._node_id:
             why = "it expects the node that had this address before"
         elif message.to_incarnation < self._peers.incarnation:
             why = "it expects an incarnation that was fenced"

@@ -45,7 +45,7 @@ def test_output_is_read_from_a_copy_and_outlives_the_drain_of_all_its_nodes():
         # Its own node has only the end, as when its limit had made it delete the log while the job ran.
         own = JobTable(connection).live([attempt.node_id])[0].endpoint
         connection.query([(own, "job_log_delete", {"names": [name]})], 10.0)
-        connection.query([(own, "job_log_write", {"name": name, "offset": len(OUTPUT) - 1, "data": "Cg=="})], 10.0)
+        connection.query([(own, "job_log_write", {"name": name, "offset": len(OUTPUT) - 1, "data": b"\n"})], 10.0)
         assert output_of(connection, job_id) == OUTPUT
 
         shutil.rmtree(head_logs, ignore_errors=True)

@@ -28,8 +28,7 @@ OF_NODES = [*declared_in(node_queries), FactsWanted, Delivery, SpilledForOwner]
 OF_PROCESSES = [*declared_in(process_queries), ProcessFactsWanted, Notice, Spilled]
 
 
-def test_bytes_travel_as_base64_unless_the_query_sends_them_raw():
-    assert node_queries.WriteJobLog("a", 0, b"\n").wire_arguments() == {"name": "a", "offset": 0, "data": "Cg=="}
+def test_bytes_travel_unchanged_through_a_relay():
     copies = node_queries.GetObjectCopies([b"\xff"])
     assert node_queries.Relay.of("tcp:a:1", copies, 1.0, 1.0).wire_arguments()["arguments"] == {"object_ids": [b"\xff"]}
 

@@ -296,7 +296,7 @@ class Stranger:
             values.note("worker_id", hello.worker_id)
             link.send(hello)
         elif role == h.ROLE_RAYLET:
-            link.send(NodeHello(self.node_id, values.of(NodeHello).leases, to_incarnation=1, incarnation=1))
+            link.send(NodeHello(self.node_id, values.of(NodeHello).leases, node.info.node_id, 1, 1))
         elif role == h.ROLE_GCS:
             link.send(m.GcsHello(self.rng.randbytes(16)))
         elif process:

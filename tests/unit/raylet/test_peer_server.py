@@ -44,11 +44,15 @@ def says(message: m.Message, job_id: bytes = b"") -> n.FromRemoteClient:
     return n.FromRemoteClient(CLIENT, job_id, m.encode(message))
 
 
+def hello(node: NodeProcess, sender: bytes, leases: dict[bytes, tuple[int, ...]]) -> n.NodeHello:
+    return n.NodeHello(sender, leases, bytes.fromhex(node.ready["node_id"]), to_incarnation=1, incarnation=1)
+
+
 @pytest.mark.parametrize(
     "first",
     [
         n.GetNodeLoad(),
-        n.NodeHello(b"short", {}, to_incarnation=1, incarnation=1),
+        n.NodeHello(b"short", {}, OTHER, to_incarnation=1, incarnation=1),
         m.LeaseDemand(1, 1, {"CPU": 1.0}),
         m.ToolQuery(1, "status", {}),
     ],
@@ -61,14 +65,14 @@ def test_peer_without_valid_hello_is_disconnected(node: NodeProcess, peer: Peer,
 
 def test_a_node_that_takes_this_ones_name_is_cut_off(node: NodeProcess, peer: Peer) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(bytes.fromhex(node.ready["node_id"]), {}, to_incarnation=1, incarnation=1))
+    peer.send(link, hello(node, bytes.fromhex(node.ready["node_id"]), {}))
     peer.until_closed(link)
 
 
 @pytest.mark.parametrize("wrong", [n.FromRemoteClient(CLIENT, b"", b"\xc1nothing"), m.WorkerBlocked()])
 def test_what_is_no_message_between_nodes_costs_the_connection(node: NodeProcess, peer: Peer, wrong: Any) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(OTHER, {}, to_incarnation=1, incarnation=1))
+    peer.send(link, hello(node, OTHER, {}))
     peer.take(n.NodeLoad)
     peer.send(link, wrong)
     peer.until_closed(link)
@@ -76,7 +80,7 @@ def test_what_is_no_message_between_nodes_costs_the_connection(node: NodeProcess
 
 def test_what_a_client_says_wrong_costs_its_node_nothing(node: NodeProcess, peer: Peer) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(OTHER, {CLIENT: (5, 6)}, to_incarnation=1, incarnation=1))
+    peer.send(link, hello(node, OTHER, {CLIENT: (5, 6)}))
     peer.take(n.NodeLoad)
     unknown = os.urandom(20)
     for message in (
