@@ -3,8 +3,8 @@
 Role: shell. `transfers.py` runs the protocol.
 
     -> requester: its node id (16)                               once, after the handshake
-    -> QUESTION: object and attempt, bytes already received (`start`) and their XXH3, the origin and the position in its
-       order (`store/broadcast.py`), and the ids of nodes already tried
+    -> QUESTION: value id (padded with zeros), bytes already received (`start`) and their XXH3, the origin
+       and the position in its order (`store/broadcast.py`), and the ids of nodes already tried
                                         <- ANSWER: reply kind, object size, position in the order
                                         ABSENT     nothing
                                         ELSEWHERE  the id of a node that has part of it: ask there
@@ -34,7 +34,7 @@ import trio
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ftray import system
-from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
+from ftray.ids import ATTEMPT_BYTES, NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
@@ -42,7 +42,7 @@ from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
 
-REQUEST = Struct(f"<{OBJECT_ID_BYTES}sQQQ{NODE_ID_BYTES}sQB")
+REQUEST = Struct(f"<{OBJECT_ID_BYTES + ATTEMPT_BYTES}sQQ{NODE_ID_BYTES}sQB")
 ANSWER = Struct("<BQQ")
 ABSENT, PRESENT, SHARED, ELSEWHERE, OTHER = range(5)
 CHUNK = Struct("<IQ")
@@ -83,19 +83,17 @@ class Request(NamedTuple):
 
 async def send_request(stream: Stream, request: Request) -> tuple[int, int, int]:
     """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
-    value_id, *fixed, tried = request
-    question = REQUEST.pack(object_id_of(value_id), attempt_of(value_id), *fixed, len(tried))
-    await stream.send_all(question + b"".join(tried))
+    *fixed, tried = request
+    await stream.send_all(REQUEST.pack(*fixed, len(tried)) + b"".join(tried))
     what, size, place = ANSWER.unpack(await stream.receive_exactly(ANSWER.size))
     return what, size, place
 
 
 async def receive_request(stream: Stream) -> Request:
     """Receives the next request. Raises OSError."""
-    question = await stream.receive_exactly(REQUEST.size)
-    object_id, attempt, start, digest, origin, place, count = REQUEST.unpack(question)
+    padded, start, digest, origin, place, count = REQUEST.unpack(await stream.receive_exactly(REQUEST.size))
     tried = tuple([await stream.receive_exactly(NODE_ID_BYTES) for _ in range(count)])
-    return Request(value_id_of(object_id, attempt), start, digest, origin, place, tried)
+    return Request(value_id_of(object_id_of(padded), attempt_of(padded)), start, digest, origin, place, tried)
 
 
 async def send_block(stream: Stream, data: bytes) -> None:

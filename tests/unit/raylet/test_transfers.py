@@ -337,7 +337,7 @@ class ScriptedSource:
 
     def answer(self) -> tuple[socket.socket, int]:
         """The next connection, and from where on it wants the object."""
-        sock, (_, _, start, digest, origin, _, _) = self.asked.get(timeout=20)
+        sock, (_, start, digest, origin, _, _) = self.asked.get(timeout=20)
         assert origin == self.node.node_id
         assert digest == (xxh3_64_intdigest(self.value[:start]) if start else 0)
         sock.sendall(ANSWER.pack(PRESENT, len(self.value), 1))
