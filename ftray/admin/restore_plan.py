@@ -6,7 +6,7 @@ the GCS would refuse is found before anything changes.
 Rules
 - Actors and placement groups that are not live in the backup end. Those that are live in both keep running.
 - Detached ones that only the backup has are created in a *restore job*, which takes over the functions and packages of
-  their original job and is then finished.
+  their original job and is then finished. An actor with `max_restarts=0` is not, unless its state is stored.
 - A durable one is created parked. The shell then copies its state, and restarts it. A live one keeps its own state.
 - Keys follow the rule of their namespace (`gcs/state/namespaces.py`). None is replaced: the cluster's value is newer.
 - Ids follow from the backup, so planning again after any prefix of the commands completes the restore. An actor keeps
@@ -26,6 +26,7 @@ import msgspec
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records
+from ftray.gcs.state.durable_actors import is_durable
 from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.namespaces import (
     ACTOR_RESTORES,
@@ -41,6 +42,7 @@ from ftray.gcs.state.namespaces import (
 )
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
 from ftray.gcs.state.tables import (
     JOB_ID_BYTES,
     ActorRecord,
@@ -281,6 +283,8 @@ class _Planner:
             self._plan.skipped.append((actor, "it is not detached, and has ended"))
         elif actor.actor_id in self._durable and actor.actor_id not in self._states:
             self._plan.skipped.append((actor, "it is durable and has ended, and this backup does not have its state"))
+        elif actor.max_restarts == 0 and not is_durable(actor) and actor.namespace != SUBMISSIONS:
+            self._plan.skipped.append((actor, "it has ended with its state, and max_restarts is 0: create it again"))
         elif group_id is not None and not self._has_group(self._group_ids.get(group_id, group_id)):
             self._plan.skipped.append((actor, "its placement group is not detached, and has ended"))
         else:

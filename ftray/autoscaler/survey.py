@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 
 from ftray.autoscaler.planner import ACTOR, GROUP, REQUEST, TASK, Bin, Demand, Need
 from ftray.autoscaler.records import ResourceRequest
-from ftray.gcs.state.lifecycle import ON_NODE, WAITING, waits_for_node
+from ftray.gcs.state.durable_actors import is_durable
+from ftray.gcs.state.lifecycle import ON_NODE, WAITING, restarts_left, waits_for_node
 from ftray.gcs.state.lost_resources import bare_heads, off_heads
 from ftray.gcs.state.placement import to_units
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
@@ -159,7 +160,7 @@ class _SurveyBuilder:
 
 def _is_movable(actor: ActorRecord) -> bool:
     """Whether a drain restarts it elsewhere. It does so only once another node can host it."""
-    return actor.detached or actor.max_restarts < 0 or actor.restarts < actor.max_restarts
+    return restarts_left(actor) or (actor.detached and is_durable(actor))
 
 
 def _may_be_packed(actor: ActorRecord) -> bool:

@@ -103,6 +103,6 @@ class ActorCreation(msgspec.Struct, array_like=True):
     adopted: bool = False
     """`owner` counts its handles, but the GCS has another owner for it (`api/calls/adoption.py`)."""
     ends_with_node: bool = False
-    """Without restarts left, it does not move off a draining node even if it is detached. The alias sets this."""
+    """Unused. It keeps the place of the next field in stored actors."""
     max_idempotency_keys: int = 0
     """0 selects the default."""

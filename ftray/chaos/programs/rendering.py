@@ -115,6 +115,7 @@ class _Renderer:
         lines += [(self._makers[name].id, self._forget(name)) for name in self._cyclic if name not in dropped]
         creators = [step for step in steps if isinstance(step, s.Actor) and step.own_group]
         lines += [(actor.id, f'retire(a{actor.id}, "a{actor.id}")') for actor in creators]
+        lines += [(x.id, f"ftray.kill(a{x.id})") for x in steps if isinstance(x, s.Actor) and x.detached]
         return lines + [(x.id, f"ftray.kill({x.payer})") for x in steps if isinstance(x, s.Account) and x.detached]
 
     def _class(self, name: str) -> str:
@@ -319,6 +320,7 @@ class _Renderer:
             "max_concurrency": THREADS if actor.style == "threaded" else None,
             "concurrency_groups": CONCURRENCY_GROUPS if any(call.concurrency_group for call in calls) else None,
             "num_cpus": actor.cpus or None,
+            "lifetime": '"detached"' if actor.detached else None,
             **self._placement(actor),
         }
         return _remote(name, options, args)

@@ -221,6 +221,7 @@ class Actor(_Step, frozen=True):
     """Whether the constructor creates a named placement group with the scarce resource, and runs a task in it."""
     durable: bool = False
     checkpoint_every: int = 0
+    detached: bool = False
     prefix = "a"
 
     @property

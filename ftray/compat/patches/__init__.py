@@ -5,7 +5,6 @@ from __future__ import annotations
 PATCHES: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
     "ftray.api.actor": (
-        "ftray.compat.patches.failures:end_actors_with_their_nodes",
         "ftray.compat.patches.private_attributes:add_to_actor_classes",
         "ftray.compat.patches.unsupported_options:accept_in_classes",
     ),

@@ -1,8 +1,7 @@
-"""Ray's outcomes of a cancellation and of a stopped node, where ftray documents others."""
+"""Ray's outcome of a cancellation, where ftray documents another."""
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 from ftray.exceptions import TaskError
@@ -19,7 +18,3 @@ def raise_interruptions_as_task_errors(task_manager: Any) -> None:
         return TaskError(task.function.name, f"{type(error).__name__}: {error}\n", error).as_instance_of_cause()
 
     task_manager.TaskManager.cancellation_error = cancellation_error
-
-
-def end_actors_with_their_nodes(actor: Any) -> None:
-    actor.ActorCreation = functools.partial(actor.ActorCreation, ends_with_node=True)

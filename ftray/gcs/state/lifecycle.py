@@ -132,7 +132,8 @@ def failed(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftove
 
 def moved(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
     """The record of an actor whose node is drained: RESTARTING without spending a restart, or DEAD if it has an owner
-    and no restarts left."""
+    and no restarts left. A node reports a detached one as dead instead, if it would lose its state without a restart
+    left."""
     state = step(actor, ActorEvent.MOVE)
     if not (actor.detached or restarts_left(actor)):
         return ended(actor, DeathKind.DRAINED, cause, None)

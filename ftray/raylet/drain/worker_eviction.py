@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence, Set
 from functools import partial
 
-from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.ids import group_among, short, short_object
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
@@ -107,7 +106,7 @@ class WorkerEviction:
         why = self._why = f"its node is drained ({progress.reason})"
         hosted = self._actors.hosted.values()
         ending = {each.token for each in effects if isinstance(each, d.MoveActor | d.EndActor)}
-        supervisors = {actor.token for actor in hosted if _is_supervisor(actor)}
+        supervisors = {actor.token for actor in hosted if actor.is_supervisor}
         progress.not_moved += [text for actor in hosted if actor.token in ending and (text := _obstacle(actor, here))]
         for effect in effects:
             self._run(effect, why, supervisors, progress)
@@ -192,12 +191,7 @@ class WorkerEviction:
 
 def _is_movable(actor: HostedActor) -> bool:
     """A submitted job would start from its beginning, so it gets until the deadline to finish."""
-    may_restart = (actor.restartable or not actor.owner) and not actor.must_stay
-    return not actor.worker_id or (may_restart and not _is_supervisor(actor))
-
-
-def _is_supervisor(actor: HostedActor) -> bool:
-    return not actor.owner and actor.class_name == SUPERVISOR
+    return not actor.worker_id or (actor.outlives_drain and not actor.is_supervisor)
 
 
 def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
@@ -205,7 +199,7 @@ def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
     movable = here.actors.get(actor.token)
     if movable is None or (movable and actor.token not in here.unschedulable):
         return ""
-    if _is_supervisor(actor):
+    if actor.is_supervisor:
         return "a submitted job that has not finished"
     why = "no other node could host" if movable else "may not be restarted"
     return f"actor {actor.class_name} ({short_object(actor.actor_id)}), which {why}"

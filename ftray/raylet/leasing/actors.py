@@ -28,6 +28,7 @@ import msgspec
 from ftray.durable.node.start_failures import StartFailures
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
+from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import Result
 from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients, KillCause
@@ -71,8 +72,7 @@ class HostedActor:
 
     __slots__ = (
         "actor_id", "class_name", "creation", "durable", "environment", "gpus", "incarnation", "job_id", "lease_id",
-        "moving", "must_stay", "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where",
-        "worker_id",
+        "moving", "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where", "worker_id",
     )  # fmt: skip
 
     def __init__(self, message: StartActor, creation: bytes) -> None:
@@ -88,8 +88,6 @@ class HostedActor:
         self.token = (message.actor_id, message.incarnation)
         self.stage = Stage.QUEUED
         self.durable = False
-        self.must_stay = False
-        """The actor is detached, but a drain ends it (`ActorCreation.ends_with_node`)."""
         self.lease_id = 0
         self.worker_id = b""
         self.num_cpus = cpus_of(message.resources)
@@ -99,6 +97,15 @@ class HostedActor:
         """Why the actor is being stopped, if it is."""
         self.moving = ""
         """Why the actor is moving to another node, if it is."""
+
+    @property
+    def is_supervisor(self) -> bool:
+        return not self.owner and self.class_name == SUPERVISOR
+
+    @property
+    def outlives_drain(self) -> bool:
+        """Whether it starts again elsewhere. Without restarts left, only an actor whose state is stored may."""
+        return self.restartable or (self.durable and not self.owner) or self.is_supervisor
 
 
 class Actors:
@@ -178,8 +185,7 @@ class Actors:
                 self._report_unplaced(actor, "a later incarnation of the actor still runs on the node")
                 return
             self._kill(other, "a later incarnation of the actor starts")
-        environment, actor.durable, ends_with_node = options_in(creation)
-        actor.must_stay = ends_with_node and not (actor.owner or actor.restartable or actor.durable)
+        environment, actor.durable = options_in(creation)
         if not environment:
             self._allocate(actor)
             return
@@ -495,7 +501,7 @@ class Actors:
 
     def _report_moved(self, actor: HostedActor, client: Client) -> None:
         cause = self._cause(actor.class_name, actor.moving, client)
-        if actor.must_stay:  # The GCS would restart it after `ActorMoved`.
+        if not (actor.owner or actor.outlives_drain):  # The GCS restarts any detached actor after `ActorMoved`.
             self._report_died(*actor.token, cause)
             return
 
@@ -508,10 +514,10 @@ class Actors:
         self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), lambda result: None)
 
 
-def options_in(creation: bytes) -> tuple[str, bool, bool]:
-    """The `environment`, `durable` and `ends_with_node` of a creation spec. Only the worker interprets the rest."""
+def options_in(creation: bytes) -> tuple[str, bool]:
+    """The `environment` and `durable` of a creation spec. Only the worker interprets the rest."""
     try:
         spec = msgspec.msgpack.decode(creation, type=ActorCreation)
     except msgspec.MsgspecError:
-        return "", False, False  # the worker will report the error
-    return spec.environment, spec.durable, spec.ends_with_node
+        return "", False  # the worker will report the error
+    return spec.environment, spec.durable

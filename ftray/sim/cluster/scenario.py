@@ -33,7 +33,7 @@ from ftray.chaos.programs.billing import with_billing
 from ftray.chaos.programs.drills import with_drill
 from ftray.chaos.programs.relays import with_relay
 from ftray.chaos.programs.shuffles import with_shuffle
-from ftray.chaos.programs.steps import Actor, Call
+from ftray.chaos.programs.steps import Actor, Call, Drop
 from ftray.chaos.programs.surveys import with_survey
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
@@ -163,7 +163,22 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if relay := varied.get("relay"):
         program = with_relay(relay, program)
         faults = fault_drawing.add_fault_at_last_step(relay, program, faults, choices.groups, RELAY_DELAYS_MS)
+    kinds = {fault.kind for fault in faults}
+    # A detached actor would rightly outlive a lost driver, and count as a leak.
+    if kinds & GROUPS["drain"].keys() and not kinds & GROUPS["driver"].keys():
+        program = _with_detached_actors(random.Random(f"{seed}/detached"), program)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
+
+
+def _with_detached_actors(rng: random.Random, program: Program) -> Program:
+    """Detaches half of the actors without restarts that the program keeps to its end. No drain may restart them."""
+    dropped = {step.target for step in program.steps if isinstance(step, Drop)}
+    steps = []
+    for step in program.steps:
+        if isinstance(step, Actor) and not (step.restarts or step.own_group or step.defines[0] in dropped):
+            step = replace(step, detached=rng.random() < 0.5)
+        steps.append(step)
+    return replace(program, steps=tuple(steps))
 
 
 def _draw_cluster(seed: int, choices: Choices, varied: Variations) -> tuple[Shape, Layout]:

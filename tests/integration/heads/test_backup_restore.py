@@ -45,7 +45,7 @@ def service():
 
 
 def detached(name, *args, **options):
-    handle = service().options(name=name, lifetime="detached", **options).remote(*args)
+    handle = service().options(name=name, lifetime="detached", **{"max_restarts": 1, **options}).remote(*args)
     return handle, ftray.get(handle.pid.remote(), timeout=30)
 
 

@@ -1,4 +1,4 @@
-"""The outcomes of cancellations and drains that differ under the alias. Each test applies only its own patch."""
+"""The outcomes of cancellations that differ under the alias. Each test applies only its own patch."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from support.processes import wait_for_file
 from support.simulation import simulated
 
 import ftray
-from ftray.api import actor as actor_module
 from ftray.compat.patches import failures
-from ftray.exceptions import ActorDiedError, TaskCancelledError, TaskError
+from ftray.exceptions import TaskCancelledError, TaskError
 from ftray.util import state
 from ftray.worker.submission import task_manager
 
@@ -68,24 +67,3 @@ def test_a_task_that_handles_its_cancellation_ends_with_a_task_error(cluster, tm
     wait_for_file(tmp_path / "started", LIMIT_S)
     ftray.cancel(ref)
     assert get(kinds_of.remote([ref]))
-
-
-@ftray.remote(resources={"scanner": 1}, lifetime="detached")
-class Scanner:
-    def hello(self):
-        return "hello"
-
-
-@simulated()
-def test_a_detached_actor_without_restarts_ends_with_its_stopped_node(cluster):
-    failures.end_actors_with_their_nodes(actor_module)
-    node = cluster.add_node(resources={"scanner": 2})
-    once = Scanner.options(name="once").remote()
-    again = Scanner.options(name="again", max_restarts=1).remote()
-    get([once.hello.remote(), again.hello.remote()])
-    cluster.add_node(resources={"scanner": 2})
-    assert cluster.stop_node(node) == 0
-    with pytest.raises(ActorDiedError, match="drained"):
-        get(once.hello.remote())
-    assert get(again.hello.remote()) == "hello" and ftray.util.list_named_actors() == ["again"]
-    ftray.kill(again)

@@ -13,7 +13,7 @@ from ftray.admin.backup import back_up, restore
 from ftray.worker.core import get_core
 
 
-@ftray.remote(num_cpus=1)
+@ftray.remote(num_cpus=1, max_restarts=1)
 class Named:
     def __init__(self, value):
         self.value = value

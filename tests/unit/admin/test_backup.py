@@ -272,3 +272,10 @@ def test_other_files_are_not_replaced(tmp_path):
     for name in ("heads.journal", "pipe"):
         with pytest.raises(BackupError, match="is not a backup"):
             write_backup(str(tmp_path / name), Backup(2.0, "1", b""))
+
+
+def test_an_actor_without_restarts_is_not_created_again(backup):
+    apply(backup, msgspec.structs.replace(actor(LATER, "once"), max_restarts=0))
+    plan = plan_restore(backup, new_cluster(backup))
+    assert "max_restarts is 0" in {each.name: reason for each, reason in plan.skipped}["once"]
+    assert "once" not in [each.name for each in plan.started]
