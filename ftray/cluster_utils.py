@@ -66,7 +66,7 @@ class NodeProcess:
         self.name = name
         """"head 0", "node 3". Unique in the cluster, except that a restarted head keeps its name."""
         self.ready: dict[str, Any] = {}
-        self._node = launcher.NodeProcess()
+        self._node = launcher.NodeProcess(token=spec.get("token") or "")
         self.process = self._node.process
         self._node.begin(spec)
 

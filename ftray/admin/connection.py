@@ -32,6 +32,7 @@ from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.session.addresses import AUTO, describe_local_clusters, sessions_at
 from ftray.session.folders import find_sessions
 from ftray.session.spec import endpoints_of
+from ftray.token_variables import given_token
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import CANNOT_CONNECT, Reactor
@@ -81,7 +82,7 @@ def locate_heads(address: str, root: str) -> ClusterAddress:
         raise ClusterNotFoundError(
             f"no ftray session runs on this machine (looked in {root}): start one, or give a head's HOST:PORT"
         )
-    token = os.environ.get("FTRAY_TOKEN", "").strip()
+    token = given_token(os.environ)
     if not token:
         raise ClusterNotFoundError(
             f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set: set it to the "

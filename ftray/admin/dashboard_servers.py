@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 from ftray.exceptions import ClusterNotFoundError, FtrayError
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.own_address import is_loopback
-from ftray.wire.keyring import Keyring, is_inherited
+from ftray.token_variables import given_token
+from ftray.wire.keyring import Keyring
 from ftray.wire.tls_setting import tls_dir_of
 
 DASHBOARD_PORT = 8265
@@ -46,10 +47,10 @@ def find_servers(address: str | None, session_root: str | None = None, has_token
     if not names_dashboards(address):
         return _of_cluster(address, root)
     urls = [_url(part.strip()) for part in address.split(",")]
-    token = os.environ.get("FTRAY_TOKEN", "").strip()
+    token = given_token(os.environ)
     if not token.isascii() or not token.isprintable():
         raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file")
-    prefers_local = not has_token and (not token or is_inherited(os.environ))
+    prefers_local = not has_token and not os.environ.get("FTRAY_TOKEN", "").strip()
     local = _local_servers(urls, root, ask_heads=prefers_local)
     servers = []
     for url in urls:

@@ -50,7 +50,7 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
     With `lifeline` in the spec, the node lives as long as the process's `stdin` is open.
     """
     try:
-        node = NodeProcess()
+        node = NodeProcess(token=spec.get("token") or "")
     except FtrayError as error:
         raise Failure(str(error)) from None
     try:

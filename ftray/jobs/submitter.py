@@ -33,6 +33,7 @@ from ftray.jobs.supervisor import JobSupervisor
 from ftray.jobs.uploads import Uploads, missing
 from ftray.runtime_env import FILES_OWNER_VARIABLE, PACKAGE_URI, encode, merge
 from ftray.serialization.codec import dump_inband, serialize_function
+from ftray.token_variables import without_token
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import ABSENT, DRIVER_NODE_LABEL, NODE_ID_LABELS, NOT_IN, LabelRule, Where
 from ftray.wire.text import visible
@@ -66,6 +67,9 @@ class JobSubmitter:
         request = submission.request
         connection = self._connection
         environment = environment_of(request, self._uploads.resolve)
+        if "env_vars" in environment:  # Programs pass on their whole environment.
+            tokens = (each.hex() for each in connection.keyring.read().accepted)
+            environment["env_vars"] = without_token(environment["env_vars"], *tokens)
         if environment.has_working_dir():
             environment = merge(environment, {"env_vars": {FILES_OWNER_VARIABLE: submission.supervisor.hex()}})
         rules = rules_of_selector(request.entrypoint_label_selector or {}, "entrypoint_label_selector")

@@ -25,6 +25,7 @@ from ftray.projects.installed import OF_THE_NODE, Distribution, Files, archive_o
 from ftray.projects.locks import Lock, Locked, changed_requirements
 from ftray.projects.pins import PINS_FILE, Pin, Pins
 from ftray.requirements import normal_name
+from ftray.token_variables import child_environment
 
 CHECK_TIMEOUT_S = 30.0
 
@@ -61,7 +62,8 @@ def _uv_finds_stale(root: str) -> bool:
     """False if uv cannot be asked. Workers get what the driver has in either case."""
     from uv import find_uv_bin
 
-    environ = {name: value for name, value in os.environ.items() if name not in ("UV_FROZEN", "UV_WORKING_DIR")}
+    inherited = child_environment(os.environ)
+    environ = {name: value for name, value in inherited.items() if name not in ("UV_FROZEN", "UV_WORKING_DIR")}
     try:
         command = [environ.get("UV") or find_uv_bin(), "lock", "--check", "--offline", "--project", root]
         done = subprocess.run(command, env=environ, input=b"", capture_output=True, timeout=CHECK_TIMEOUT_S)

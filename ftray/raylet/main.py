@@ -98,7 +98,6 @@ def run() -> int:
     from ftray.raylet.node import Node
     from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
     from ftray.session.terminal import leave_terminal
-    from ftray.wire.keyring import ORIGIN_VARIABLE, origin_mark
     from ftray.wire.tls_setting import TLS_DIR_VARIABLE
 
     leave_terminal()
@@ -111,7 +110,6 @@ def run() -> int:
             os.environ[TLS_DIR_VARIABLE] = tls_dir  # For workers, jobs and the dashboard.
         else:
             os.environ.pop(TLS_DIR_VARIABLE, None)
-        os.environ[ORIGIN_VARIABLE] = origin_mark(os.environ)
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         reply_failure(error)

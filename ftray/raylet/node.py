@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, MutableMapping
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +49,7 @@ from ftray.session.spec import (
 )
 from ftray.store.arena import Arena
 from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
+from ftray.token_variables import TOKEN_FILE_VARIABLE
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, ROLE_GATEWAY
 from ftray.wire.internal_errors import log_error
@@ -80,7 +81,7 @@ HEADS_BEAT_SHARE = 0.2
 class Node:
     """Owns all parts of one node. Construct it before any thread starts; raises FtrayError or OSError."""
 
-    def __init__(self, spec: NodeSpec, environ: Mapping[str, str], storage: NodeStorage | None = None) -> None:
+    def __init__(self, spec: NodeSpec, environ: MutableMapping[str, str], storage: NodeStorage | None = None) -> None:
         self.spec = spec
         self.warning = ""
         """A warning for the user who starts the node."""
@@ -103,11 +104,12 @@ class Node:
             self._accelerators = device_ids(resources, environ)
         except ValueError as error:
             raise SpecError(str(error)) from None
-        if spec.spill_directory:
-            environ = {**environ, "FTRAY_SPILL_DIRECTORY": spec.spill_directory}
-        self._storage = storage or LocalStorage(environ, config)
+        spill = {"FTRAY_SPILL_DIRECTORY": spec.spill_directory} if spec.spill_directory else {}
+        self._storage = storage or LocalStorage({**environ, **spill}, config)
         self.session_dir = self._storage.open_session(spec.session_root, token)
         self._cleanups.append(self._storage.close_session)
+        if spec.token:  # Workers and jobs then reach the cluster under any address, as the user who gave it does.
+            environ[TOKEN_FILE_VARIABLE] = os.path.join(self.session_dir, "token")
         try:
             self._assemble(token, config, resources, gpus, store_bytes)
         except BaseException:

@@ -39,7 +39,7 @@ VARIABLES = frozenset(
         "SPILL_DIRECTORY",
         "TLS_DIR",
         "TOKEN",
-        "TOKEN_ORIGIN",
+        "TOKEN_FILE",
         "FULL_TRACEBACKS",
         "RELOADS",
     )

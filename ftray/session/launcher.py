@@ -21,6 +21,7 @@ import sys
 from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE
 from ftray.portability import clocks
 from ftray.portability.platforms import require_linux
+from ftray.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ STOP_TIMEOUT_S = 5.0
 STDERR_TAIL_BYTES = 8192
 PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""
-JOB_VARIABLES = ("FTRAY_SETUP_HOOKS",)
+JOB_VARIABLES = ("FTRAY_SETUP_HOOKS", TOKEN_FILE_VARIABLE)
 """The variables that belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
@@ -61,9 +62,9 @@ class NotStartedError(Exception):
 class NodeProcess:
     """A node process that this process has started."""
 
-    def __init__(self, *, own_session: bool = True) -> None:
+    def __init__(self, *, own_session: bool = True, token: str = "") -> None:
         """Starts the process in a new session, or only a new process group (for `init`; see `session/terminal.py`).
-        Either way Ctrl-C does not reach it."""
+        Either way Ctrl-C does not reach it. `token` is that of the spec, if it is already known."""
         global _forks_watched
         require_linux("a node on this machine")
         if not _forks_watched:
@@ -76,7 +77,7 @@ class NodeProcess:
         try:
             self.process = subprocess.Popen(
                 python_command("ftray.raylet.main"),
-                env=_node_variables(),
+                env=_node_variables(token),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
@@ -97,9 +98,10 @@ class NodeProcess:
         stdin = self.process.stdin
         assert stdin is not None
         folders = {name: encode_path(spec[name]) for name in PATHS if spec.get(name)}
+        token = spec.get("token") or os.environ.get(TOKEN_VARIABLE)
         self._spec_sent = True
         try:
-            stdin.write(json.dumps({**spec, **folders}).encode() + b"\n")
+            stdin.write(json.dumps({**spec, **folders, "token": token}).encode() + b"\n")
             stdin.flush()
             if not spec.get("lifeline"):
                 stdin.close()
@@ -199,8 +201,11 @@ class NodeProcess:
             self._errors = -1
 
 
-def _node_variables() -> dict[str, str]:
-    variables = {name: value for name, value in os.environ.items() if name not in JOB_VARIABLES}
+def _node_variables(token: str) -> dict[str, str]:
+    """Workers are forks of the node, so their /proc/PID/environ shows these variables whatever they remove later."""
+    variables = {
+        name: value for name, value in child_environment(os.environ, token).items() if name not in JOB_VARIABLES
+    }
     variables[SEED_VARIABLE] = variables.get(SEED_VARIABLE) or str(DEFAULT_SEED)
     return variables
 

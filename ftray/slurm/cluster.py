@@ -16,6 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -29,6 +30,7 @@ from ftray.slurm.allocation import step_environment
 from ftray.slurm.commands import SlurmError, not_installed
 from ftray.slurm.node import STOP_TIMEOUT_S, session_root
 from ftray.slurm.program import FORWARDED, Program
+from ftray.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
 
 NAMES_SHOWN_MAX = 10
 SRUN_EXIT_S = 5.0
@@ -61,7 +63,8 @@ class AllocationCluster:
     def __init__(self, plan: Plan, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
         self._plan = plan
         self._say = say
-        self._environ = {**environ, "FTRAY_TOKEN": secrets.token_hex(TOKEN_BYTES)}
+        self._environ = child_environment(environ)
+        self._token = secrets.token_hex(TOKEN_BYTES)
         self._events: queue.SimpleQueue[Report | int | subprocess.Popen[bytes]] = queue.SimpleQueue()
         """Agents' reports, the numbers of signals, and processes that have exited."""
         self._steps: dict[subprocess.Popen[bytes], queue.SimpleQueue[bytes | None]] = {}
@@ -80,7 +83,11 @@ class AllocationCluster:
             self._say(f"{len(roots)} node(s) ready; heads: {_listed(heads)}; address: {address}")
             with contextlib.ExitStack() as cleanup:
                 root = self._local_root(roots) or cleanup.enter_context(session_root(None))
-                return self._run_program(program, {"FTRAY_ADDRESS": address, "FTRAY_SESSION_ROOT": root}, stdout)
+                fd, token_file = tempfile.mkstemp(prefix="token", dir=root)  # It ends with the root.
+                with open(fd, "w", encoding="ascii") as file:
+                    file.write(self._token)
+                variables = {"FTRAY_ADDRESS": address, "FTRAY_SESSION_ROOT": root, TOKEN_FILE_VARIABLE: token_file}
+                return self._run_program(program, variables, stdout)
         except _InterruptedError as interrupted:
             self._say(f"{signal.Signals(interrupted.signum).name} arrived before the program started")
             return 128 + interrupted.signum
@@ -91,7 +98,7 @@ class AllocationCluster:
         try:
             step = subprocess.Popen(
                 [*srun, *python_command("ftray.slurm.agent")],
-                env=step_environment(self._environ),
+                env=step_environment({**self._environ, TOKEN_VARIABLE: self._token}),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,  # Ctrl-C is for the program.

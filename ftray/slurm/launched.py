@@ -24,6 +24,7 @@ from ftray.session.launcher import python_command
 from ftray.slurm import allocation
 from ftray.slurm.commands import SlurmError, call
 from ftray.slurm.node import Node, session_root
+from ftray.token_variables import child_environment
 
 TASKS_SHARE = 0.75
 """The part of the time that running tasks get. Objects move in the rest."""
@@ -81,7 +82,8 @@ def watching_for_preemption(job: str, on_notice: Callable[[], None]) -> Iterator
     ]
     try:
         pipe = subprocess.PIPE
-        step = subprocess.Popen(command, env=allocation.step_environment(os.environ), stdin=pipe, stdout=pipe)
+        environ = allocation.step_environment(child_environment(os.environ))
+        step = subprocess.Popen(command, env=environ, stdin=pipe, stdout=pipe)
     except OSError as error:
         print(f"cannot run srun ({error.strerror}), so this node gets no notice of a preemption", flush=True)
         yield

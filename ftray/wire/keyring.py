@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Mapping
 
 import msgspec
 
 from ftray import system
 from ftray.atomic_files import replacing, write_all
-from ftray.wire.tokens import Tokens, fingerprint, is_viewer_token
+from ftray.wire.tokens import Tokens, is_viewer_token
 
 FILE = "tokens.1"
 """The file's name in a session folder and in a head's directory. It ends with the version of its format."""
-ORIGIN_VARIABLE = "FTRAY_TOKEN_ORIGIN"
-"""A node sets this to `origin_mark` of its own environment, and its workers and jobs inherit it."""
 
 
 def load(folder: str) -> Tokens | None:
@@ -40,15 +37,6 @@ def save(folder: str, tokens: Tokens, durable: bool = False) -> None:
     """Raises OSError."""
     with replacing(f"{folder}/{FILE}", durable=durable, mode=0o600) as fd:
         write_all(fd, msgspec.json.encode(tokens))
-
-
-def origin_mark(environ: Mapping[str, str]) -> str:
-    return fingerprint(os.fsencode(environ.get("FTRAY_TOKEN", ""))).hex()
-
-
-def is_inherited(environ: Mapping[str, str]) -> bool:
-    """Whether FTRAY_TOKEN is the one that a node started with. Nobody can update it there after a rotation."""
-    return environ.get(ORIGIN_VARIABLE) == origin_mark(environ)
 
 
 class Keyring:

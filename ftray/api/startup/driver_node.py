@@ -22,6 +22,7 @@ from ftray.exceptions import (
 from ftray.session.addresses import describe_local_clusters
 from ftray.session.folders import default_root
 from ftray.session.launcher import NotStartedError
+from ftray.token_variables import given_token
 from ftray.wire.endpoints import split_advertised
 from ftray.wire.placement import DRIVER_NODE_LABEL
 from ftray.wire.text import is_text
@@ -37,7 +38,7 @@ _ERRORS = {
 
 def driver_node_spec(address: str, environ: Mapping[str, str]) -> dict[str, Any]:
     """Raises ClusterNotFoundError without a token, and ValueError for a malformed variable."""
-    token = environ.get("FTRAY_TOKEN", "").strip()
+    token = given_token(environ)
     if not token:
         root = environ.get("FTRAY_SESSION_ROOT") or default_root()
         raise ClusterNotFoundError(

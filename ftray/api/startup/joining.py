@@ -33,7 +33,7 @@ from ftray.wire.background import PlainLoop
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, TOKEN_MISMATCH, python_mismatch
-from ftray.wire.keyring import Keyring, is_inherited
+from ftray.wire.keyring import Keyring
 from ftray.wire.messages import RegisterClient, Registered, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import driver_socket, parse_process_endpoint
@@ -171,7 +171,7 @@ def given_token(session_dir: str) -> str:
     if is_viewer_text(text):
         raise AuthenticationError(f"cannot run a program with FTRAY_TOKEN: {VIEWER_REFUSAL}")
     token = bytes.fromhex(text)
-    if token not in Keyring(token, session_dir).read().accepted and not is_inherited(os.environ):
+    if token not in Keyring(token, session_dir).read().accepted:
         raise AuthenticationError(TOKEN_MISMATCH)
     return text
 

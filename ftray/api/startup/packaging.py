@@ -51,6 +51,7 @@ from ftray.requirements import absolute_paths, is_archive, sent_files, sent_name
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.tasks.records import FunctionInfo
+from ftray.token_variables import given_token, without_token
 from ftray.wire.text import is_text
 from ftray.worker.core import Core
 
@@ -161,6 +162,8 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
 def pack_files(store: PackageStore, own: Mapping[str, Any]) -> RuntimeEnv:
     """Returns the environment with its local paths replaced by packages in `store`."""
     env = RuntimeEnv.of(own)
+    if "env_vars" in env:  # Programs pass on their whole environment.
+        env["env_vars"] = without_token(env["env_vars"], given_token(os.environ))
     excludes = tuple(env.pop("excludes", ()))
     if "working_dir" in env:
         folder = local_folder(env["working_dir"])

@@ -26,6 +26,7 @@ from ftray.exceptions import (
     ProtocolVersionError,
     TlsError,
 )
+from ftray.token_variables import given_token
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_GATEWAY, ClientHandshake, python_mismatch
 from ftray.wire.messages import ToolQuery, ToolReply, decode, encode
@@ -106,8 +107,8 @@ class Dialler:
 
     def _read_credentials(self) -> None:
         """Takes them from the environment, or else from a node of that cluster on this machine."""
-        text = os.environ.get("FTRAY_TOKEN", "").strip()
-        session = None if text else self._local_session()
+        text = given_token(os.environ)
+        session = None if os.environ.get("FTRAY_TOKEN", "").strip() else self._local_session()
         remedy = "set it to the content of the file `token` in a head's session folder"
         if not text and session is None:
             raise AuthenticationError(f"a client of {self.address} needs FTRAY_TOKEN: {remedy}")

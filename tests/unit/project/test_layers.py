@@ -92,7 +92,7 @@ SHELLS_IN_LOGIC_PACKAGES = (
 LEAVES = (
     "ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.holds", "ftray.inert_pickles",
     "ftray.hash_seed",
-    "ftray.fatal_work",
+    "ftray.fatal_work", "ftray.token_variables",
 )  # fmt: skip
 SYSTEM = "ftray.system"
 PORTABILITY = "ftray.portability"
@@ -170,6 +170,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.api", "ftray.exceptions", "ftray.ids", "ftray.import_lock"),
     "ftray.ids": (),
     "ftray.hash_seed": (),
+    "ftray.token_variables": (),
     "ftray.config": ("ftray.hash_seed",),
     "ftray.backoff": (),
     "ftray.holds": (),
