@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from ftray.user_input.files import UserFileError, text_of
@@ -56,14 +56,22 @@ class _Pattern(NamedTuple):
     folders_only: bool
 
 
-def left_out(rules: Iterable[Rules], path: str, is_dir: bool) -> bool:
+def left_out(rules: Sequence[Rules], path: str, is_dir: bool) -> bool:
     """Whether the rules exclude this path. Later rules take precedence."""
-    verdict = False
-    for each in rules:
-        said = each.decide(path, is_dir)
-        if said is not None:
-            verdict = said
-    return verdict
+    return bool(verdict_of(rules, path, is_dir))
+
+
+def verdict_of(rules: Sequence[Rules], path: str, is_dir: bool) -> bool | None:
+    """Like `left_out`, but None if no pattern matches."""
+    for each in reversed(rules):
+        if (said := each.decide(path, is_dir)) is not None:
+            return said
+    return None
+
+
+def requests(lines: Iterable[str]) -> list[str]:
+    """The patterns that can ask for a secret or a link. `!*/`, which begins a list of wanted files, names nothing."""
+    return [line for line in lines if not line.startswith("!") or line.strip("!*/ ")]
 
 
 def lines_of(data: bytes) -> list[str]:

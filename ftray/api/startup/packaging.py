@@ -4,12 +4,7 @@ Role: shell, in drivers and workers, on the user's thread. A directory becomes a
 and contents. A package that is already in the table is not uploaded again. A directory is repacked only if a scan of
 its names, sizes and modification times shows a change.
 
-Rules:
-- Symbolic links are followed unless they form a cycle. Sockets, pipes and devices are skipped with a warning. An
-  unreadable file raises an error that names it. A file that vanishes during packing is skipped, because running
-  programs create and delete files.
-- Exclusions come from `LEFT_OUT`, `.gitignore` files, `IGNORE_FILES` and `excludes`, which takes precedence.
-- On return the environment is usable: the GCS has acknowledged its packages.
+`file_selection.py` decides what is sent. On return the environment is usable: the GCS has acknowledged its packages.
 
 Rejected: timestamps in the zip file (two checkouts of one directory would give two packages); packing in the background
 (a task could then fail with an error that the caller should have seen immediately).
@@ -25,21 +20,19 @@ import sys
 import zipfile
 from collections.abc import Mapping
 from types import ModuleType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
 from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.api.startup.ignoring import Rules, left_out, lines_of
+from ftray.api.startup.file_selection import Member, Patterns, Selection, select_files, unreadable_error
 from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES, Namespace
 from ftray.ids import content_hash
-from ftray.portability.platforms import O_NONBLOCK
 from ftray.raylet.runtime_envs.packages import (
     CHUNK_BYTES,
-    DEPTH_MAX,
     Manifest,
     PackageError,
     check_members,
@@ -52,34 +45,13 @@ from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.tasks.records import FunctionInfo
 from ftray.token_variables import given_token, without_token
-from ftray.wire.text import is_text
 from ftray.worker.core import Core
 
 log = logging.getLogger("ftray")
 
-LEFT_OUT = (".git/", ".venv/", "venv/", "__pycache__/")
-IGNORE_FILES = (".ftrayignore", ".rayignore")
-"""Ignore files that apply only to packages, read after `.gitignore`. Projects ported from Ray have the second."""
-NO_GITIGNORE = "FTRAY_RUNTIME_ENV_IGNORE_GITIGNORE"
-"""Set this variable to 1 in the packing process to disregard `.gitignore` files."""
-_NAMED_MAX = 10
-_PATTERN_BYTES_MAX = 1 << 20
-"""Size limit of an ignore file. Without it, a binary file would be compiled line by line."""
 _SETTLED_S = 2.0
 """A file written this shortly before the scan could change again with the same timestamp."""
 _ZIP_TIME = (1980, 1, 1, 0, 0, 0)
-
-
-class Member(NamedTuple):
-    """A file or directory in a package, with the metadata used to detect changes."""
-
-    name: str
-    path: str
-    is_dir: bool
-    executable: bool
-    size_bytes: int
-    mtime_ns: int
-    inode: int
 
 
 class PackageStore(Protocol):
@@ -115,9 +87,11 @@ class GcsStore:
         return package_uri(data, suffix)
 
 
-_Key = tuple[bytes, str, str, tuple[str, ...], bool, str]
+_Key = tuple[bytes, str, str, Patterns]
 _packed: dict[_Key, tuple[tuple[Member, ...], str]] = {}
-"""(process, kind, path, excludes, with .gitignore, suffix) -> the members found and the package built from them."""
+"""(process, prefix, path, patterns) -> the members found and the package built from them."""
+_told: set[tuple[bytes, str]] = set()
+"""(process, text) of the notices of files that were left out."""
 _used: set[tuple[bytes, bytes]] = set()
 """(process, digest) of the packages that this job has registered as in use."""
 _folders: dict[str, str] = {}
@@ -253,7 +227,7 @@ def _package(store: PackageStore, field: str, given: str | ModuleType, excludes:
         return str(given)
     if os.path.isdir(full):
         prefix = os.path.basename(full) + "/" if field == "py_modules" else ""
-        return pack_folder(store, field, full, prefix, excludes)[1]
+        return pack_folder(store, field, full, prefix, Patterns(excludes))[1]
     if full.endswith((".zip", ".whl")):
         return _upload_archive(store, field, full)
     return _pack_file(store, field, full)
@@ -262,9 +236,9 @@ def _package(store: PackageStore, field: str, given: str | ModuleType, excludes:
 def _pack_file(store: PackageStore, field: str, full: str) -> str:
     began_ns = system.wall_time() * 1e9
     status = os.stat(full)
-    members = (Member(os.path.basename(full), full, False, False, status.st_size, status.st_ctime_ns, status.st_ino),)
-    key = (store.session, "", full, (), False, "")
-    return _known_uri(key, members) or _upload_members(store, field, key, members, began_ns)
+    member = Member(os.path.basename(full), full, False, False, status.st_size, status.st_ctime_ns, status.st_ino, True)
+    selection = Selection(field, full, store.bytes_max, (member,), {})
+    return _upload_selection(store, (store.session, "", full, Patterns()), selection, began_ns)
 
 
 def _path_of_module(module: ModuleType) -> str:
@@ -284,152 +258,28 @@ def _path_of_module(module: ModuleType) -> str:
     return os.path.abspath(path)
 
 
-# --- walking ----------------------------------------------------------------------------------------------------------
-
-
-class _Walk:
-    """Finds the members of a folder."""
-
-    def __init__(
-        self, field: str, root: str, bytes_max: int, excludes: tuple[str, ...], gitignore: bool, suffix: str = ""
-    ) -> None:
-        self.suffix = suffix
-        self.field = field
-        self.root = root
-        self.bytes_max = bytes_max
-        self.gitignore = gitignore
-        self.members: list[Member] = []
-        self.total = 0
-        self.odd: list[str] = []
-        self.unreadable: list[str] = []
-        self.first = [Rules("", LEFT_OUT)]
-        self.last = [Rules("", excludes)]
-        self._ahead: list[tuple[str, str, list[Rules], tuple[str, ...]]] = [(root, "", [], (os.path.realpath(root),))]
-        """Directories still to read. Recursion could overflow the caller's stack."""
-        while self._ahead:
-            self._folder(*self._ahead.pop())
-
-    def _folder(self, path: str, inner: str, rules: list[Rules], above: tuple[str, ...]) -> None:
-        try:
-            with os.scandir(path) as found:
-                entries = sorted(found, key=lambda entry: entry.name)
-        except OSError as error:
-            if not inner or not isinstance(error, FileNotFoundError):
-                self.unreadable.append(f"{inner or '.'} ({error.strerror})")
-            return
-        names = {entry.name for entry in entries}
-        for name in (".gitignore", *IGNORE_FILES) if self.gitignore else IGNORE_FILES:
-            full = os.path.join(path, name)
-            if name not in names or not os.path.isfile(full):
-                continue
-            try:
-                with open(full, "rb") as file:
-                    data = file.read(_PATTERN_BYTES_MAX + 1)
-            except FileNotFoundError:
-                continue
-            except OSError as error:
-                self.unreadable.append(f"{inner}{name} ({error.strerror})")
-                continue
-            if len(data) > _PATTERN_BYTES_MAX:
-                self.unreadable.append(f"{inner}{name} (patterns of more than {_PATTERN_BYTES_MAX:,} bytes)")
-                continue
-            rules = [*rules, Rules(inner, lines_of(data))]
-        before = len(self._ahead)
-        for entry in entries:
-            self._entry(entry, inner + entry.name, rules, above)
-        self._ahead[before:] = reversed(self._ahead[before:])
-
-    def _entry(self, entry: os.DirEntry[str], inner: str, rules: list[Rules], above: tuple[str, ...]) -> None:
-        # Unlike git, treat a link to a directory as a directory, as a user who excludes it expects.
-        is_dir = _is_dir(entry)
-        if not (is_dir or inner.endswith(self.suffix)) or left_out((*self.first, *rules, *self.last), inner, is_dir):
-            return
-        if not is_text(inner):
-            self.unreadable.append(f"{inner!r} (its name is not UTF-8)")
-            return
-        try:
-            status = entry.stat()
-        except OSError as error:
-            if entry.is_symlink():
-                self.odd.append(f"{inner} (a link to nothing)")
-            elif not isinstance(error, FileNotFoundError):
-                self.unreadable.append(f"{inner} ({error.strerror})")
-            return
-        if is_dir:
-            real = os.path.realpath(entry.path) if entry.is_symlink() else os.path.join(above[-1], entry.name)
-            if real in above:
-                self.odd.append(f"{inner} (a link to a folder above it)")
-                return
-            self.members.append(Member(inner + "/", entry.path, True, False, 0, 0, 0))
-            if len(above) > DEPTH_MAX:
-                raise RuntimeEnvSetupError(
-                    f"{self.field}: {self.root} has folders nested more deeply than {DEPTH_MAX}, such as {inner[:80]}"
-                    "...: leave them out with `excludes`"
-                )
-            self._ahead.append((entry.path, inner + "/", rules, (*above, real)))
-        elif stat.S_ISREG(status.st_mode):
-            self.total += status.st_size
-            executable = bool(status.st_mode & 0o111)
-            self.members.append(
-                Member(inner, entry.path, False, executable, status.st_size, status.st_mtime_ns, status.st_ino)
-            )
-            if self.total > self.bytes_max:
-                raise self._too_large()
-        else:
-            self.odd.append(f"{inner} ({_KINDS.get(stat.S_IFMT(status.st_mode), 'no file')})")
-
-    def _too_large(self) -> RuntimeEnvSetupError:
-        largest = sorted(self.members, key=lambda member: -member.size_bytes)[:3]
-        named = ", ".join(f"{member.name} ({member.size_bytes:,} bytes)" for member in largest)
-        return RuntimeEnvSetupError(
-            f"{self.field}: {self.root} has more than {self.bytes_max:,} bytes (the setting package_bytes_max). The "
-            f"largest files found so far are {named}: leave out what is not needed with `excludes` or a .gitignore "
-            "file"
-        )
-
-
-_KINDS = {
-    stat.S_IFSOCK: "a socket", stat.S_IFIFO: "a pipe", stat.S_IFCHR: "a device", stat.S_IFBLK: "a device",
-}  # fmt: skip
-
-
-def _is_dir(entry: os.DirEntry[str]) -> bool:
-    try:
-        return entry.is_dir()
-    except OSError:
-        return False
-
-
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
 def pack_folder(
-    store: PackageStore, field: str, full: str, prefix: str, excludes: tuple[str, ...], suffix: str = ""
+    store: PackageStore, field: str, full: str, prefix: str, patterns: Patterns
 ) -> tuple[tuple[Member, ...], str]:
-    """Uploads the files of a folder whose names end with `suffix`. Returns them, and the package's URI."""
-    gitignore = os.environ.get(NO_GITIGNORE, "") in ("", "0")
-    key = (store.session, prefix, full, excludes, gitignore, suffix)
+    """Uploads the files of a folder that may be sent. Returns them, and the package's URI."""
     began_ns = system.wall_time() * 1e9
-    walk = _Walk(field, full, store.bytes_max, excludes, gitignore, suffix)
-    if walk.unreadable:
-        raise _unreadable(field, full, walk.unreadable)
-    members = tuple(walk.members)
-    if uri := _known_uri(key, members):
-        return members, uri
-    if walk.odd:
-        more = f" and {len(walk.odd) - _NAMED_MAX} more" if len(walk.odd) > _NAMED_MAX else ""
-        log.warning("%s: excluded from %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
-    return members, _upload_members(store, field, key, members, began_ns)
+    selection = select_files(field, full, store.bytes_max, patterns)
+    return selection.members, _upload_selection(store, (store.session, prefix, full, patterns), selection, began_ns)
 
 
-def _known_uri(key: _Key, members: tuple[Member, ...]) -> str:
-    before = _packed.get(key)
-    return before[1] if before is not None and before[0] == members else ""
-
-
-def _upload_members(store: PackageStore, field: str, key: _Key, members: tuple[Member, ...], began_ns: float) -> str:
+def _upload_selection(store: PackageStore, key: _Key, selection: Selection, began_ns: float) -> str:
+    members = selection.members
+    if (before := _packed.get(key)) is not None and before[0] == members:
+        return before[1]
     prefix, full = key[1:3]
-    uri = store.upload(field, full, _zip(field, full, prefix, members, store.bytes_max), "zip")
+    data = _zip(prefix, selection)
+    if (notice := selection.notice()) and (store.session, notice) not in _told:
+        _told.add((store.session, notice))
+        log.warning("%s", notice)
+    uri = store.upload(selection.field, full, data, "zip")
     newest_ns = max((member.mtime_ns for member in members), default=0)
     if store.session and newest_ns + _SETTLED_S * 1e9 < began_ns:
         for other in [other for other in _packed if other[0] != store.session]:
@@ -439,36 +289,15 @@ def _upload_members(store: PackageStore, field: str, key: _Key, members: tuple[M
     return uri
 
 
-def _zip(field: str, full: str, prefix: str, members: tuple[Member, ...], bytes_max: int) -> bytes:
+def _zip(prefix: str, selection: Selection) -> bytes:
     """Builds the zip file, which depends only on names, contents and executable bits."""
     sink = io.BytesIO()
-    unreadable = []
-    total = 0
     with zipfile.ZipFile(sink, "w") as archive:
         if prefix:
             archive.writestr(_info(prefix, 0o755 | stat.S_IFDIR), b"")
-        for member in members:
-            name = prefix + member.name
-            if member.is_dir:
-                archive.writestr(_info(name, 0o755 | stat.S_IFDIR), b"")
-                continue
-            try:
-                with open(os.open(member.path, os.O_RDONLY | O_NONBLOCK), "rb") as file:
-                    data = file.read(bytes_max - total + 1)
-            except FileNotFoundError:
-                continue
-            except OSError as error:
-                unreadable.append(f"{member.name} ({error.strerror})")
-                continue
-            total += len(data)
-            if total > bytes_max:
-                raise RuntimeEnvSetupError(
-                    f"{field}: {full} has grown beyond {bytes_max:,} bytes (the setting package_bytes_max) while it "
-                    f"was read, at {member.name}"
-                )
-            archive.writestr(_info(name, (0o755 if member.executable else 0o644) | stat.S_IFREG), data, compresslevel=1)
-    if unreadable:
-        raise _unreadable(field, full, unreadable)
+        for member, data in selection.read():
+            mode = 0o755 | stat.S_IFDIR if member.is_dir else (0o755 if member.executable else 0o644) | stat.S_IFREG
+            archive.writestr(_info(prefix + member.name, mode), data, compresslevel=1)
     return sink.getvalue()
 
 
@@ -478,14 +307,6 @@ def _info(name: str, mode: int) -> zipfile.ZipInfo:
     info.external_attr = mode << 16
     info.compress_type = zipfile.ZIP_DEFLATED if stat.S_ISREG(mode) else zipfile.ZIP_STORED
     return info
-
-
-def _unreadable(field: str, full: str, names: list[str]) -> RuntimeEnvSetupError:
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return RuntimeEnvSetupError(
-        f"{field}: some of the content of {full} can't be read: {', '.join(names[:_NAMED_MAX])}{more}. Make it "
-        "readable, or leave it out with `excludes`"
-    )
 
 
 # --- uploading --------------------------------------------------------------------------------------------------------
@@ -498,7 +319,8 @@ def _upload_archive(store: PackageStore, field: str, full: str) -> str:
         with open(full, "rb") as file:
             data = file.read(bytes_max + 1)
     except OSError as error:
-        raise _unreadable(field, os.path.dirname(full), [f"{os.path.basename(full)} ({error.strerror})"]) from None
+        named = f"{os.path.basename(full)} ({error.strerror})"
+        raise unreadable_error(field, os.path.dirname(full), [named]) from None
     if len(data) > bytes_max:
         raise RuntimeEnvSetupError(f"{field}: {full} has more than {bytes_max:,} bytes (the setting package_bytes_max)")
     try:

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ftray.api.startup.file_selection import Patterns
 from ftray.api.startup.packaging import PackageStore, local_folder, pack_folder
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.projects.description import Folder, Project, Witness
@@ -28,8 +29,8 @@ from ftray.wire.text import is_text
 log = logging.getLogger("ftray")
 
 WHAT = "the project"
-DEFAULT_PATTERNS = (".env", "*.ipynb", "!_version.py", "!version.py", "!*_pb2*.py", "!*.so", "!*.egg-info/")
-"""Secrets and notebooks stay here. Modules that a build generates are sent even if git ignores them."""
+DEFAULT_PATTERNS = ("*.ipynb", "!_version.py", "!version.py", "!*_pb2*.py", "!*.so", "!*.egg-info/")
+"""Notebooks stay here. Modules that a build generates are sent even if git ignores them."""
 
 
 def pack_project(store: PackageStore, found: Found, packed: Mapping[str, Any], excludes: Sequence[str]) -> Project:
@@ -97,12 +98,13 @@ def _upload(store: PackageStore, source: Source, excludes: Sequence[str]) -> Fol
     left_out = [_inner(venv, source) for venv in venvs if is_inside(venv, source.path)]
     if source.entries is not None:
         left_out += [name for name in names_in(source.path) if name not in (*source.entries, "pyproject.toml")]
-    patterns = (*DEFAULT_PATTERNS, *("/" + re.sub(r"([][*?\\ ])", r"\\\1", name) for name in left_out), *excludes)
+    defaults = (*DEFAULT_PATTERNS, *("/" + re.sub(r"([][*?\\ ])", r"\\\1", name) for name in left_out))
+    patterns = Patterns(tuple(excludes), defaults)
     try:
         try:
             members, uri = pack_folder(store, WHAT, source.path, "", patterns)
         except RuntimeEnvSetupError as error:
-            members, uri = pack_folder(store, WHAT, source.path, "", patterns, suffix=".py")
+            members, uri = pack_folder(store, WHAT, source.path, "", patterns._replace(suffix=".py"))
             log.warning("nodes that do not share this folder get only the .py files of %s", error)
     except RuntimeEnvSetupError as error:
         log.warning("nodes that do not share this folder get no files of %s", error)

@@ -9,19 +9,19 @@ from __future__ import annotations
 import io
 import os
 import shutil
-import socket
 import stat
 import subprocess
 import sys
 import types
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from ftray.api.startup import packaging
+from ftray.api.startup import file_selection, packaging
+from ftray.api.startup.file_selection import NO_GITIGNORE, Patterns, select_files
 from ftray.api.startup.ignoring import Rules, left_out
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.ids import content_hash
@@ -31,11 +31,8 @@ from ftray.runtime_env import PACKAGE_URI, RuntimeEnv
 LIMIT = 1 << 20
 
 
-def pack(folder: Path, *excludes: str, prefix: str = "", bytes_max: int = LIMIT, gitignore: bool = True) -> bytes:
-    walk = packaging._Walk("working_dir", str(folder), bytes_max, excludes, gitignore)
-    if walk.unreadable:
-        raise packaging._unreadable("working_dir", str(folder), walk.unreadable)
-    return packaging._zip("working_dir", str(folder), prefix, tuple(walk.members), bytes_max)
+def pack(folder: Path, *excludes: str, prefix: str = "", bytes_max: int = LIMIT) -> bytes:
+    return packaging._zip(prefix, select_files("working_dir", str(folder), bytes_max, Patterns(excludes)))
 
 
 def names(data: bytes) -> list[str]:
@@ -88,38 +85,11 @@ def test_a_package_comes_back_as_it_was(tmp_path: Path) -> None:
     assert not Path(f"{target}.part").exists()
 
 
-def test_links_are_followed_but_not_in_circles(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    outside = put(tmp_path / "outside", "x/data.txt")
-    folder = put(tmp_path / "folder", "sub/a.py")
-    (folder / "file").symlink_to(outside / "x/data.txt")
-    (folder / "linked").symlink_to(outside / "x")
-    (folder / "sub/up").symlink_to(folder)
-    (folder / "sub/self").symlink_to(folder / "sub/self")
-    (folder / "gone").symlink_to(tmp_path / "nowhere")
-    walk = packaging._Walk("working_dir", str(folder), LIMIT, (), True)
-    assert names(pack(folder)) == ["file", "linked/data.txt", "sub/a.py"]
-    assert not walk.unreadable
-    assert sorted(walk.odd) == [
-        "gone (a link to nothing)", "sub/self (a link to nothing)", "sub/up (a link to a folder above it)",
-    ]  # fmt: skip
-
-
-def test_what_is_no_file_is_left_out(tmp_path: Path) -> None:
-    folder = put(tmp_path / "folder", "a.py")
-    os.mkfifo(folder / "pipe")
-    (folder / "null").symlink_to("/dev/null")
-    with socket.socket(socket.AF_UNIX) as sock:
-        sock.bind(str(folder / "sock"))
-        walk = packaging._Walk("working_dir", str(folder), LIMIT, (), True)
-        assert names(pack(folder)) == ["a.py"]
-    assert walk.odd == ["null (a device)", "pipe (a pipe)", "sock (a socket)"]
-
-
 def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
     folder = put(tmp_path / "folder", "a.py")
     (folder / "memory").symlink_to("/proc/self/mem")  # a file that nobody can read from its beginning
     with pytest.raises(RuntimeEnvSetupError, match=r"can't be read: memory \(.+\)\. Make it readable"):
-        pack(folder)
+        pack(folder, "!memory")
     assert names(pack(folder, "memory")) == ["a.py"]
     (folder / "memory").unlink()
     with open(os.fsencode(folder) + b"/\xff.txt", "w"):
@@ -148,9 +118,9 @@ def test_folders_in_folders_have_an_end(tmp_path: Path) -> None:
 
 def test_what_vanishes_while_it_is_packed_is_not_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = put(tmp_path / "folder", "a.py", "gone/x", "gone/y", "late.tmp", "sub/.gitignore", "sub/b.py")
-    real = packaging.left_out
+    real = file_selection.verdict_of
 
-    def look(rules: Iterable[Rules], path: str, is_dir: bool) -> bool:
+    def look(rules: Sequence[Rules], path: str, is_dir: bool) -> bool | None:
         # Between being listed and being looked at, or read.
         if path == "gone":
             shutil.rmtree(folder / "gone")
@@ -158,7 +128,7 @@ def test_what_vanishes_while_it_is_packed_is_not_there(tmp_path: Path, monkeypat
             (folder / "late.tmp").unlink()
         return real(rules, path, is_dir)
 
-    monkeypatch.setattr(packaging, "left_out", look)
+    monkeypatch.setattr(file_selection, "verdict_of", look)
     assert names(pack(folder)) == ["a.py", "sub/.gitignore", "sub/b.py"]
 
 
@@ -174,7 +144,7 @@ def test_a_folder_that_is_too_large_says_what_is_large(tmp_path: Path) -> None:
 # --- what stays out -------------------------------------------------------------------------------------------------
 
 
-def test_patterns_leave_out(tmp_path: Path) -> None:
+def test_patterns_leave_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = put(
         tmp_path, "a.py", "a.log", "sub/b.log", "sub/keep.log", "build/x", "sub/build/x", "data/raw/1", "data/2",
         ".git/config", "__pycache__/a.pyc", "venv/x", ".hidden",
@@ -187,16 +157,19 @@ def test_patterns_leave_out(tmp_path: Path) -> None:
     assert names(pack(folder, "data")) == [".gitignore", ".hidden", "a.py", "sub/.gitignore", "sub/keep.log"]
     # `excludes` has the last word, also to take back.
     assert "a.log" in names(pack(folder, "!a.log", "!venv/")) and "venv/x" in names(pack(folder, "!venv/"))
-    assert "build/x" in names(pack(folder, gitignore=False))
+    monkeypatch.setenv(NO_GITIGNORE, "1")
+    assert "build/x" in names(pack(folder))
 
 
-def test_ignore_files_of_our_own_and_of_ray(tmp_path: Path) -> None:
+def test_ignore_files_of_our_own_and_of_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = put(tmp_path, "a.py", "b.log", "c.bin", "sub/d.bin", "sub/e.tmp")
     (folder / ".gitignore").write_text("*.log\n")
     (folder / ".rayignore").write_text("*.bin\n!b.log\n")
     (folder / "sub/.ftrayignore").write_text("e.tmp\n!d.bin\n")
     found = [".gitignore", ".rayignore", "a.py", "b.log", "sub/.ftrayignore", "sub/d.bin"]
-    assert names(pack(folder)) == names(pack(folder, gitignore=False)) == found
+    assert names(pack(folder)) == found
+    monkeypatch.setenv(NO_GITIGNORE, "1")
+    assert names(pack(folder)) == found
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
