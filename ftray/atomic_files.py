@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 
 from ftray import system
 from ftray.portability.platforms import O_BINARY
+from ftray.private_files import file_mode
 
 
 def unique_beside(path: str) -> str:
@@ -20,15 +21,15 @@ def unique_beside(path: str) -> str:
 
 
 @contextmanager
-def replacing(path: str, *, durable: bool = False, mode: int = 0o666, temporary: str = "") -> Iterator[int]:
+def replacing(path: str, *, durable: bool = False, mode: int = 0, temporary: str = "") -> Iterator[int]:
     """Gives the descriptor of an empty file, which replaces `path` unless the block raises. Raises OSError.
 
-    `durable`: it then survives a power loss. The umask applies to `mode`. `temporary` is an unused name in the same
-    folder; without it `PATH.new` is overwritten, which suits a file with one writer in a folder of ours.
+    `durable`: it then survives a power loss. `mode` is by default that of `private_files.py`. `temporary` is an unused
+    name in the same folder; without it `PATH.new` is overwritten, which suits a file with one writer in our own folder.
     """
     flags = os.O_WRONLY | os.O_CREAT | O_BINARY | (os.O_EXCL if temporary else os.O_TRUNC)
     temporary = temporary or f"{path}.new"
-    fd = system.open_fd(temporary, flags, mode)
+    fd = system.open_fd(temporary, flags, mode or file_mode(path))
     try:
         try:
             yield fd

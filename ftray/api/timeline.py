@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ftray.api.entry import running_core
+from ftray.private_files import private_opener
 
 log = logging.getLogger("ftray")
 
@@ -32,7 +33,8 @@ def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
     events = trace_of(*answer["nodes"])
     if filename is None:
         return events
-    Path(filename).write_text(json.dumps(events))
+    with open(filename, "w", opener=private_opener) as file:
+        file.write(json.dumps(events))
     return None
 
 

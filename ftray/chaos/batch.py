@@ -23,6 +23,7 @@ import click
 
 from ftray.chaos.record import EXIT_CODES
 from ftray.chaos.suites import names, read_named
+from ftray.private_files import make_private_folder
 from ftray.session import signals
 from ftray.session.machine import usable_cpus
 from ftray.user_input.files import suggest_names
@@ -84,7 +85,7 @@ def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: P
         if name not in known:
             raise click.UsageError(f"there is no suite {name!r}{suggest_names(name, known)}")
     if reports is not None:
-        reports.mkdir(parents=True, exist_ok=True)
+        make_private_folder(reports)
     # Longest first, so that no suite runs alone at the end.
     chosen = suites or sorted(
         (name for name in known if not read_named(name).long), key=lambda name: -read_named(name).duration_s

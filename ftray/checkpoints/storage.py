@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol
 from ftray import system
 from ftray.atomic_files import replacing
 from ftray.checkpoints.formats import temporary_name
+from ftray.private_files import make_private_folder
 from ftray.requirements import hide_credentials
 
 Chunks = Sequence[bytes | bytearray | memoryview]
@@ -89,7 +90,7 @@ class Folder:
         while path and path != "/" and not system.exists(path):
             path = os.path.dirname(path)
             missing.append(path)
-        system.makedirs(self.location, exist_ok=True)
+        make_private_folder(self.location)
         for parent in missing:
             with suppress(PermissionError):  # a parent may be writable without being readable
                 system.sync_directory(parent)

@@ -13,6 +13,7 @@ import click
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
 from ftray.cli.tables import console, show_caveats
+from ftray.private_files import private_opener
 from ftray.wire.profiles import DURATION_MAX_S, DURATION_S
 from ftray.wire.text import visible
 
@@ -99,7 +100,7 @@ def command(
             raise Failure(visible(str(error))) from None
     if output:
         try:
-            with open(output, "w", encoding="utf-8") as file:
+            with open(output, "w", encoding="utf-8", opener=private_opener) as file:
                 file.write(flame_svg(answer, _title(answer)))
         except OSError as error:
             raise Failure(f"cannot write {visible(output)}: {error.strerror}", "choose another --output") from None

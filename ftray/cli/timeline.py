@@ -14,6 +14,7 @@ import click
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
 from ftray.cli.tables import show_caveats
+from ftray.private_files import private_opener
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -56,7 +57,8 @@ def command(connect: Connect, output: Path) -> dict[str, Any]:
         answer = ClusterState(connection).timeline()
     events = trace_of(*answer["nodes"])
     try:
-        output.write_text(json.dumps(events))
+        with open(output, "w", opener=private_opener) as file:
+            file.write(json.dumps(events))
     except OSError as error:
         raise Failure(f"{output} can't be written: {error.strerror}") from None
     return {"file": str(output), "events": len(events), "unanswered": answer["unanswered"]}

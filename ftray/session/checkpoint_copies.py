@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ftray.exceptions import CheckpointError
+from ftray.private_files import make_private_folder
 from ftray.requirements import hide_credentials
 
 VARIABLE = "FTRAY_CHAOS_CHECKPOINTS"
@@ -125,7 +126,7 @@ def _stand_in(folder: Path, record: Path) -> None:
     """A program may count on `init` to create the folder. It stays empty."""
     if missing := [each for each in (folder, *folder.parents) if not each.exists()]:
         record.write_bytes(b"\0".join(map(os.fsencode, missing)))
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
 
 
 def used(parent: str) -> list[str]:

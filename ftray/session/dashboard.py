@@ -17,6 +17,7 @@ import msgspec
 
 from ftray.exceptions import FtrayError
 from ftray.hash_seed import SEED_VARIABLE
+from ftray.private_files import private_opener
 from ftray.session.launcher import python_command
 from ftray.session.own_address import ANYWHERE, LOOPBACK, default_route_address, is_loopback, listen_address
 from ftray.wire.endpoints import family_of, tcp_endpoint
@@ -89,7 +90,7 @@ class DashboardProcess:
     def __init__(self, listener: socket.socket, start: bytes, log_path: str) -> None:
         self.lifeline, theirs = socket.socketpair()
         try:
-            with theirs, open(log_path, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
+            with theirs, open(log_path, "ab", opener=private_opener) as log:
                 self.lifeline.setblocking(False)
                 self.lifeline.sendall(start + b"\n")
                 self.process = subprocess.Popen(

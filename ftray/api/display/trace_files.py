@@ -11,6 +11,8 @@ import os
 import threading
 from typing import Any
 
+from ftray.private_files import make_private_folder, private_opener
+
 EVENTS = "events.jsonl"
 TRACE = "trace.json"
 EVENTS_MAX = 2_000_000
@@ -21,10 +23,10 @@ class TraceFiles:
     """Writes the event log and the trace. Raises OSError if the directory cannot be created or written."""
 
     def __init__(self, folder: str) -> None:
-        os.makedirs(folder, exist_ok=True)
+        make_private_folder(folder)
         self.folder = folder
         self._path = os.path.join(folder, EVENTS)
-        self._file = open(self._path, "wb", buffering=0)  # readable while the program runs
+        self._file = open(self._path, "wb", buffering=0, opener=private_opener)  # readable while the program runs
         self._lock = threading.Lock()
         self._count = 0
 
@@ -47,7 +49,7 @@ class TraceFiles:
                 lines.append(b'{"event":"no_more","why":"the log has %d events"}\n' % self._count)
             with open(self._path, "wb") as file:
                 file.writelines(lines)
-        with open(os.path.join(self.folder, TRACE), "w") as file:
+        with open(os.path.join(self.folder, TRACE), "w", opener=private_opener) as file:
             json.dump({"traceEvents": trace_events([json.loads(line) for line in lines])}, file)
 
 

@@ -27,6 +27,7 @@ import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers.local_machine import EXIT_CODE, PROCESS
+from ftray.private_files import private_opener
 from ftray.session import dir_lock
 from ftray.session.folders import SessionError, checked_root, default_root, remove_tree
 from ftray.session.launcher import python_command
@@ -91,7 +92,7 @@ class LocalProvider:
         }
         *python, code = python_command("ftray.autoscaler.providers.local_machine")
         detach = "import os; os.fork() and os._exit(0); "  # Before the imports, since the launcher waits for it.
-        with open(os.path.join(folder, _OUTPUT), "ab") as output:
+        with open(os.path.join(folder, _OUTPUT), "ab", opener=private_opener) as output:
             subprocess.run(
                 [*python, detach + code, folder, *launch.arguments],
                 env=environment,

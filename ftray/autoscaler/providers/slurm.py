@@ -22,6 +22,7 @@ import msgspec
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers import slurm_jobs
 from ftray.autoscaler.providers.slurm_jobs import Job, NodeOptions, Options
+from ftray.private_files import make_private_folder
 from ftray.session.launcher import python_command
 from ftray.slurm.commands import NoAnswerError, SlurmError, call, one_line
 
@@ -51,7 +52,7 @@ class SlurmProvider:
     def launch(self, launch: Launch) -> None:
         try:
             settings = slurm_jobs.settings_of(self._options, launch.node_type)
-            os.makedirs(self._log_dir, exist_ok=True)
+            make_private_folder(self._log_dir)
         except msgspec.ValidationError as error:
             raise ProviderError(
                 f"invalid Slurm settings of {launch.node_type.name}: {error}", Failure.REJECTED

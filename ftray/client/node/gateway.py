@@ -28,6 +28,7 @@ from ftray.client.transport.admission import Admission, Program, ProxyStart
 from ftray.exceptions import ProtocolError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeState, Table
+from ftray.private_files import private_opener
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.session.launcher import python_command
@@ -134,7 +135,7 @@ class Gateway:
         path = os.path.join(self._info.session_dir, "logs", "clients.log")
         lifeline, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         try:
-            with theirs, open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as output:
+            with theirs, open(path, "ab", opener=private_opener) as output:
                 lifeline.setblocking(False)
                 lifeline.send(msgspec.msgpack.encode(start))
                 command = python_command("ftray.client.proxy.main")

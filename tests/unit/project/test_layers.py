@@ -98,11 +98,13 @@ SYSTEM = "ftray.system"
 PORTABILITY = "ftray.portability"
 CLIENT_TRANSPORT = "ftray.client.transport"
 ATOMIC_FILES = "ftray.atomic_files"
+PRIVATE_FILES = "ftray.private_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
     "ftray.durable.log", "ftray.memory.heap_estimates", "ftray.projects", PORTABILITY, "ftray.import_lock",
+    PRIVATE_FILES,
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -181,7 +183,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.hash_seed", "ftray.requirements"),
     PORTABILITY: ("ftray.exceptions",),
     SYSTEM: (PORTABILITY,),
-    ATOMIC_FILES: (SYSTEM, PORTABILITY),
+    PRIVATE_FILES: (SYSTEM,),
+    ATOMIC_FILES: (SYSTEM, PORTABILITY, PRIVATE_FILES),
     "ftray.user_input": (),
     "ftray.projects": (*LEAVES, "ftray.requirements", "ftray.runtime_env"),
     "ftray.preload": (*LEAVES, "ftray.runtime_env"),
