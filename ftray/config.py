@@ -250,7 +250,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     follow_edited_modules: int = 1
     """0: a notebook's workers are not replaced when a module is edited."""
     follow_redefinitions: int = 1
-    """0: a notebook's remote functions and classes keep the helpers and variables that they had at their first call."""
+    """0: remote functions and classes keep the helpers and variables that they had at their first call."""
     send_project: int = 1
     """0: drivers send neither their uv project nor their editable installations. A driver reads the variable too."""
     warn_of_package_versions: int = 1

@@ -40,7 +40,15 @@ from ftray.api.cluster.restarts import free_actor_name, warn_if_from_earlier_sta
 from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
-from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTypeError, UsageValueError, also
+from ftray.exceptions import (
+    ActorDiedError,
+    ActorExit,
+    GetTimeoutError,
+    SerializationError,
+    UsageTypeError,
+    UsageValueError,
+    also,
+)
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
@@ -299,9 +307,15 @@ class ActorClass(Makes[T, P]):
         definition = self._ftray_definition
         info: FunctionInfo | None = definition.exported.get(core.runtime.worker_id)
         if info is None or (definition.watch is not None and not definition.watch.is_current()):
-            info, data = serialize_code(core, definition.cls, definition.cls.__name__)
+            watch = watch_of(definition.cls, core.runtime.config)
+            try:
+                info, data = serialize_code(core, definition.cls, definition.cls.__name__)
+            except SerializationError:
+                if info is None or definition.watch is None or not definition.watch.ignore_caches():
+                    raise
+                return info
             core.functions.export(info, data, droppable=True)
-            definition.watch = watch_of(definition.cls, core.runtime.config)
+            definition.watch = watch
             definition.exported.clear()
             definition.exported[core.runtime.worker_id] = info
         return info

@@ -1,7 +1,8 @@
 """Remote functions: `@ftray.remote` on a function.
 
 Role: the submission fast path. A function is serialized and exported once per session, and options are resolved once. A
-call then only packs its arguments, makes an id, and takes the lock once.
+call then only checks that what the function reads is unchanged, packs its arguments, makes an id, and takes the lock
+once.
 """
 
 from __future__ import annotations
@@ -12,24 +13,24 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from ftray import system
-from ftray.api.calls.arguments import NOTHING, pack, serialize_code
+from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.copies import check_nodes
 from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import check_task_options, resource_needs, retry_limits, return_count, task_options
 from ftray.api.calls.placing import Placing, is_placed, placing_of
-from ftray.api.calls.redefinitions import Watch, watch_of
+from ftray.api.calls.redefinitions import Watch
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute
+from ftray.api.calls.versions import Snapshot, Version
 from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
-from ftray.exceptions import UsageTypeError, also
+from ftray.exceptions import SerializationError, UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions
 from ftray.worker.core import Core, core_or_none, process
-from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
 
@@ -64,11 +65,11 @@ class RemoteFunction(Runs[F]):
         self._slices = NO_SLICES
         self._solo = False
         self._shared: dict[Any, Any] = {} if shared is None else shared
-        """Session -> what it has exported; shared by all option sets of one function."""
+        """Session -> the function's latest `Snapshot`; shared by all option sets of one function."""
         self._checkpointing: Submitter | None = None
         self._core: Core | None = None
-        self._watched: tuple[Core, Watch] | None = None
-        """Set instead of `_core` in a notebook, so that each call checks for redefinitions."""
+        self._watch: Watch | None = None
+        self._version: Version | None = None
         self._ftray_info: FunctionInfo
         self._num_returns: int
         self._arity: Arity
@@ -111,7 +112,7 @@ class RemoteFunction(Runs[F]):
 
     def _ftray_unbind(self) -> None:
         """Makes the next call read the job's environment again."""
-        self._core = self._watched = None
+        self._core = None
 
     def _ftray_redefine(self, function: Any) -> None:
         """Makes the next call export this function, as it is then."""
@@ -124,9 +125,7 @@ class RemoteFunction(Runs[F]):
 
         Raises SerializationError or ValueError.
         """
-        if self._watched is not None and self._watched[0] is core and self._watched[1].is_current():
-            return
-        info, checkpointing, watch = self._ftray_export(core)
+        info, checkpointing, snapshot = self._ftray_export(core)
         config = core.runtime.config
         placing = self._placing
         if self._options.get("fallback_strategy"):
@@ -142,7 +141,8 @@ class RemoteFunction(Runs[F]):
             uses_gpus=bool(self._needs.get("GPU")),
             place=placing.group,
         )
-        self._ftray_info = info.measured_separately(options.name) if _is_measured_separately(options) else info
+        if _is_measured_separately(options):
+            info = info.measured_separately(options.name)
         retriable = self._max_retries != 0
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
         is_plain = retriable and options.copies == 1 and checkpointing is None and core.runtime.outbox is None
@@ -154,39 +154,48 @@ class RemoteFunction(Runs[F]):
             from ftray.api.startup.packaging import environment_of
 
             environment = environment_of(core, self._options["runtime_env"])
-        self._ftray_class = _scheduling_class(core, self._ftray_info.name, placing, environment, retriable)
+        self._ftray_class = _scheduling_class(core, info.name, placing, environment, retriable)
         if checkpointing is not None:
             checkpointing.set_environment(environment)
         self._checkpointing = checkpointing
-        self._watched = None if watch is None else (core, watch)
-        self._core = core if watch is None else None
+        self._ftray_info, self._version, self._watch = info, snapshot.version, snapshot.watch
+        self._core = core
 
-    def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None, Watch | None]:
-        """Exports the function unless another option set has. Also returns its submitter in a job with checkpoints."""
-        exported = earlier = self._shared.get(core.runtime.worker_id, {})
-        if not exported or (exported[Watch] is not None and not exported[Watch].is_current()):
-            self._shared.clear()
-            exported = self._shared[core.runtime.worker_id] = {Watch: watch_of(self._function, core.runtime.config)}
+    def _ftray_follow(self, core: Core) -> None:
+        """Sends the function again, since something that it reads has changed. Raises as `_ftray_bind` does."""
+        if self._checkpointing is not None:  # The keys of its calls change too.
+            self._ftray_bind(core)
+            return
+        info, _, snapshot = self._ftray_export(core)
+        earlier = self._ftray_info
+        if info.function_id == earlier.function_id:
+            info = earlier
+        elif _is_measured_separately(self._task_options):
+            info = info.measured_separately(self._task_options.name)
+            info.take_estimates(earlier)
+        self._ftray_info, self._version, self._watch = info, snapshot.version, snapshot.watch
+
+    def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None, Snapshot]:
+        """Sends the function unless another option set has. Also returns its submitter in a job with checkpoints."""
+        earlier: Snapshot | None = self._shared.get(core.runtime.worker_id)
+        snapshot = earlier if earlier is not None and earlier.is_current() else Snapshot(core, self._function, earlier)
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
             from ftray.checkpoints.api.functions import bind
 
-            checkpointing = bind(core, self._function, self._options, exported, RemoteFunction)
-        variant = checkpointing and checkpointing.variant
-        info: FunctionInfo | None = exported.get(variant)
-        if info is None:
-            code = checkpointing.runner if checkpointing else self._function
-            info, data = serialize_code(core, code, self._function.__name__)
-            before: FunctionInfo | None = earlier.get(variant)
-            if before is not None and before.function_id == info.function_id:
-                info = before  # Nothing has changed, so its measurements still hold.
-            else:
-                core.functions.export(info, data, droppable=True)
-                if core.runtime.outbox is not None:
-                    core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
-                info.first_site = call_site()
-            exported[variant] = info
-        return info, checkpointing, exported[Watch]
+            checkpointing = bind(core, self._function, self._options, snapshot.of_checkpoints, RemoteFunction)
+        try:
+            info = snapshot.info(core, checkpointing and checkpointing.variant, checkpointing and checkpointing.runner)
+        except SerializationError:
+            if earlier is None or earlier is snapshot or earlier.watch is None or not earlier.watch.ignore_caches():
+                raise
+            return self._ftray_export(core)
+        if snapshot is not earlier:
+            self._shared.clear()
+            self._shared[core.runtime.worker_id] = snapshot
+            if earlier is not None and earlier.watch is not None:
+                earlier.watch.expire()
+        return info, checkpointing, snapshot
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -200,6 +209,8 @@ class RemoteFunction(Runs[F]):
         if core is not self._core or core is None:
             core = get_core()
             self._ftray_bind(core)
+        elif self._watch is not None and not self._watch.is_current():
+            self._ftray_follow(core)
         context = current_task.get() or core.runtime.root_context
         place = context.place or core.runtime.actor_place
         if len(place) > GROUP_ID_BYTES and not is_placed(self._options):
@@ -216,7 +227,11 @@ class RemoteFunction(Runs[F]):
         submit = None
         if self._checkpointing is not None:
             context, args, submit = self._checkpointing.prepare(context, args, kwargs)
-        info = self._ftray_info
+        info, version = self._ftray_info, self._version
+        if version is not None:
+            kwargs = version.attach(kwargs)
+            if version.is_worth_exporting and self._watch is not None:
+                self._watch.expire()
         data, deps, holds, kept = pack(core, args, kwargs, info.name) if args or kwargs else NOTHING
         count = self._num_returns
         if info.captured_ids:

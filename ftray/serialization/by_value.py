@@ -25,7 +25,8 @@ import functools
 import sys
 import typing
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from inspect import CO_OPTIMIZED
 from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
@@ -49,6 +50,8 @@ _making = system.RLock()
 class _State:
     modules: dict[str, dict[str, Any]] | None = None
     """The global variables of each module, once `share_globals` was called."""
+    arrived: list[type] | None = None
+    """None outside `noting_arrivals`."""
 
 
 _state = system.process_local(_State)
@@ -235,6 +238,8 @@ def set_class_state(made: type, state: Any) -> None:
         member: Any = made[name]  # type: ignore[index]
         member.__dict__.update(own)
     _received_classes[made] = arrivals + 1
+    if _state.arrived is not None:
+        _state.arrived.append(made)
     if not arrivals and "__slots__" in attributes and not issubclass(made, (tuple, BaseException)):
         lacking_slots.add(id(made))
         weakref.finalize(made, lacking_slots.discard, id(made))
@@ -281,6 +286,16 @@ def _has_own_state_format(kind: type) -> bool:
 def arrivals_of(cls: type) -> int:
     """Returns how often a class has arrived by value. Each arrival replaces its attributes with new copies."""
     return _received_classes.get(cls, 0)
+
+
+@contextmanager
+def noting_arrivals() -> Iterator[list[type]]:
+    """Collects the classes that arrive by value meanwhile."""
+    outer, _state.arrived = _state.arrived, []
+    try:
+        yield _state.arrived
+    finally:
+        _state.arrived = outer
 
 
 # --- functions --------------------------------------------------------------------------------------------------------

@@ -186,12 +186,12 @@ def _finish(file: BytesIO, pickler: ValuePickler) -> bytes:
     return file.getvalue()
 
 
-def dump_inband(value: Any) -> bytes:
-    """Pickles a value with its buffers in band and its references out of band. Propagates pickling errors."""
+def dump_inband(value: Any, using: tuple[BytesIO, ValuePickler] | None = None) -> bytes:
+    """Pickles a value with its buffers in band and its references out of band. `using` is a special pickler with its
+    file. Propagates pickling errors."""
     outer, context.refs = context.refs, None
     try:
-        file = BytesIO()
-        pickler = ValuePickler(file)
+        file, pickler = using or ((new := BytesIO()), ValuePickler(new))
         pickler.dump(value)
         return _finish(file, pickler)
     finally:
@@ -599,14 +599,14 @@ def deserialize_args(
 # --- functions and classes ------------------------------------------------------------------------------------------
 
 
-def serialize_function(function: Any) -> tuple[bytes, bytes]:
+def serialize_function(function: Any, using: tuple[BytesIO, ValuePickler] | None = None) -> tuple[bytes, bytes]:
     """Pickles a function or class: (bytes, its 16-byte hash). By reference if importable, by value in `__main__`.
 
     References in its closure are pickled out of band. Raises SerializationError naming the closure variable, global or
     default that can't be pickled.
     """
     try:
-        data = dump_inband(function)
+        data = dump_inband(function, using)
     except (FtrayError, MemoryError):
         raise
     except Exception as error:

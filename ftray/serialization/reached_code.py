@@ -7,11 +7,14 @@ itself. It runs no code of the objects that it meets.
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from opcode import opmap
 from types import CodeType, FunctionType, MethodType
 from typing import Any
+
+from cloudpickle import cloudpickle
 
 OBJECTS_MAX = 10_000
 _IMPORT_NAME = opmap["IMPORT_NAME"]
@@ -53,6 +56,27 @@ def functions_of(root: Any) -> Iterator[FunctionType]:
 
 def globals_read_by(function: FunctionType) -> list[str]:
     return [name for code in _codes(function.__code__) for name in _operands(code, "LOAD_GLOBAL", "LOAD_NAME")]
+
+
+def names_assigned_by(function: FunctionType) -> list[str]:
+    """The globals, closure variables and attributes that the function sets."""
+    stores = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR"
+    return [name for code in _codes(function.__code__) for name in _operands(code, *stores)]
+
+
+def is_sent_by_value(code: FunctionType | type) -> bool:
+    return not cloudpickle._should_pickle_by_reference(code)  # noqa: SLF001
+
+
+def is_of_library(cls: type) -> bool:
+    """Whether a class comes with Python, ftray or an installed package."""
+    name = str(cls.__module__)
+    package = name.partition(".")[0]
+    if name == "__main__" or (package in ("abc", "types") and is_sent_by_value(cls)):  # These make classes for others.
+        return False
+    path = str(getattr(sys.modules.get(name), "__dict__", {}).get("__file__"))
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    return is_installed or package == "ftray" or package in sys.stdlib_module_names
 
 
 def modules_imported_by(function: FunctionType) -> list[str]:

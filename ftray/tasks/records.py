@@ -58,6 +58,12 @@ class FunctionInfo:
         copy.captured_ids = self.captured_ids
         return copy
 
+    def take_estimates(self, earlier: FunctionInfo) -> None:
+        """Starts with the measurements of an earlier version of the function."""
+        self.mean_us = earlier.mean_us
+        self.output_bytes = earlier.output_bytes
+        self.heap_bytes = earlier.heap_bytes
+
     def add_time(self, work_us: float) -> None:
         self.mean_us = work_us if self.mean_us < 0 else self.mean_us + (work_us - self.mean_us) * MEAN_WEIGHT
 

@@ -47,6 +47,7 @@ class TaskRunner:
         self._runtime = runtime
         self._state = state
         self._functions = functions
+        self._classes = functions.classes
         self._arguments = arguments
         self._results = results
         self._replies = replies
@@ -130,14 +131,12 @@ class TaskRunner:
                     args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
                 else:
                     args, kwargs = deserialize_args(payload)
-                if message.timed:
-                    self._clock.start(link, task_id)
-                result = function(*args, **kwargs)
-                args = kwargs = None
-            else:
-                if message.timed:
-                    self._clock.start(link, task_id)
-                result = function()
+            if self._classes and (classes := self._classes.get(message.function_id)) is not None:
+                classes.restore()
+            if message.timed:
+                self._clock.start(link, task_id)
+            result = function() if args is None else function(*args, **kwargs)
+            args = kwargs = None
             if state.forked:
                 end_child()
             self._results.succeed(link, message, result, started, held)

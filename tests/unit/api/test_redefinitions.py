@@ -1,0 +1,90 @@
+"""Which changes a `Watch` notices."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ftray.api.calls.redefinitions import RESIZES_MAX, Watch, watch_of
+from ftray.config import Config
+from ftray.serialization.codec import dump_inband
+
+IMPORTS = "import argparse, collections, dataclasses, enum, functools, types, ftray, numpy as np\n"
+READS_X = "\ndef f(): return x"
+NOTICED = {
+    "global": ("x = 1" + READS_X, "x = 2"),
+    "equal value of another type": ("x = 1" + READS_X, "x = True"),
+    "deleted global": ("x = 1" + READS_X, "del x"),
+    "global that is defined late": (READS_X, "x = 1"),
+    "inner function": ("x = 1\ndef f(): return [x for _ in 'a']", "x = 2"),
+    "helper": ("def x(): pass" + READS_X, "def x(): return 1"),
+    "global of a helper": ("y = 1\ndef x(): return y" + READS_X, "y = 2"),
+    "cached helper": ("y = 1\n@functools.cache\ndef x(): return y" + READS_X, "y = 2"),
+    "helper in a dict": ("y = 1\nx = {'a': lambda: y}" + READS_X, "y = 2"),
+    "partial": ("y = [1]\nx = functools.partial(len, y)" + READS_X, "y.append(2)"),
+    "remote function": ("y = 1\nx = ftray.remote(lambda: y)" + READS_X, "y = 2"),
+    "remote class": ("y = 1\n@ftray.remote\nclass x:\n def m(self): return y" + READS_X, "y = 2"),
+    "method of an instance": ("y = 1\nclass C:\n def m(self): return y\nx = C()" + READS_X, "y = 2"),
+    "closure": ("def main():\n x = 1\n yield lambda: x\n x = 2\n yield\nrun = main()\nf = next(run)", "next(run)"),
+    "default": ("y = []\ndef f(x=y): pass", "y.append(1)"),
+    "class attribute": ("class x: rate = 1" + READS_X, "x.rate = 2"),
+    "new class attribute": ("class x: pass" + READS_X, "x.rate = 2"),
+    "attribute of a base": ("class B: rate = 1\nclass x(B): pass" + READS_X, "B.rate = 2"),
+    "parsed argument": ("x = argparse.Namespace(lr=1)" + READS_X, "x.lr = 2"),
+    "namespace": ("x = types.SimpleNamespace()" + READS_X, "x.lr = 2"),
+    "slot": ("@dataclasses.dataclass(slots=True)\nclass C: lr: int\nx = C(1)" + READS_X, "x.lr = 2"),
+    "item": ("x = {'rate': 1}" + READS_X, "x['rate'] = 1.0"),
+    "nested item": ("x = {'a': ([1],)}" + READS_X, "x['a'][0][0] = 2"),
+    "defaultdict": ("x = collections.defaultdict(int)" + READS_X, "x['a'] += 1"),
+    "list": ("x = [1, 2]" + READS_X, "x.reverse()"),
+    "set": ("x = {1}" + READS_X, "x.add(2)"),
+    "length of a large list": ("x = list(range(9999))" + READS_X, "x.append(1)"),
+    "order of a large list": ("x = list(range(9999))" + READS_X, "x.reverse()"),
+    "one item of a small array": ("x = np.zeros(2000)" + READS_X, "x[1] = 1"),
+    "all of a large array": ("x = np.zeros((999, 999)).T" + READS_X, "x += 1"),
+}
+IGNORED = {
+    "another global": ("x = y = 1" + READS_X, "y = 2"),
+    "global with the name of an attribute": ("x = y = 1\ndef f(): return x.y", "y = 2"),
+    "global with the name of a parameter": ("x = 1\ndef f(x): return x", "x = 2"),
+    "container that contains itself": ("x = []\nx.append(x)" + READS_X, "x[0] = x"),
+    "not a number": ("x = np.array([np.nan])" + READS_X, ""),
+    "pickling": ("class C: pass\nclass E(enum.Enum): A = 1\nx = C(), E.A" + READS_X, "dump_inband(f)"),
+}
+
+
+def script(source: str) -> dict[str, Any]:
+    scope = {"__name__": "__main__", "dump_inband": dump_inband}
+    exec(IMPORTS + source, scope)
+    return scope
+
+
+@pytest.mark.parametrize("case", [*NOTICED, *IGNORED])
+def test_a_watch_ends_exactly_if_what_the_function_reads_changes(case: str) -> None:
+    source, change = (NOTICED | IGNORED)[case]
+    scope = script(source)
+    watch = Watch(scope["f"])
+    assert watch.is_current()
+    exec(change, scope)
+    assert watch.is_current() == (case in IGNORED)
+
+
+def test_a_function_that_reads_nothing_or_is_imported_has_no_watch() -> None:
+    assert watch_of(script("def f(x): return x")["f"], Config()) is None
+    assert watch_of(dump_inband, Config()) is None
+
+
+def test_a_list_that_keeps_growing_is_given_up_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    scope = script("x = list(range(1000))" + READS_X)
+    watch = Watch(scope["f"])
+    changes = 0
+    for number in range(3 * RESIZES_MAX):
+        scope["x"].append(number)
+        if not watch.is_current():
+            changes += 1
+            watch = Watch(scope["f"], watch)
+    assert changes == RESIZES_MAX
+    assert ["uses x, a large list" in each for each in caplog.messages] == [True]
+    scope["x"] = []
+    assert not watch.is_current()
