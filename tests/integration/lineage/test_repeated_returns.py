@@ -90,7 +90,7 @@ def test_values_are_of_the_last_run(where: str, sizes: list[list[int]], tmp_path
 
     core = get_core()
     if sizes[-1][0] == LARGE:
-        core.objects.write(refs[0].binary(), serialize(value(7, 7, LARGE)), core.runtime.worker_id, False, 0)
+        core.objects.write(refs[0].binary(), serialize(value(7, 7, LARGE)), core.runtime.worker_id, keep=False)
         assert np.array_equal(ftray.get(refs[0]), expected[0])
     del refs, core, got, maker
     check_drained()
