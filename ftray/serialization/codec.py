@@ -167,7 +167,7 @@ class _CachedSerialized(Serialized):
 
 
 def as_cached(value: Serialized) -> Serialized:
-    """Marks a value for the caches of its readers. Earlier releases ignore the mark.
+    """Marks a value for the caches of its readers.
 
     An extra buffer, which the pickle does not use, selects the form that has a header. Its text makes a small argument
     travel with the address of its owner, as one with references does.
