@@ -14,7 +14,7 @@ from chaos.checkers.linearizability import check
 from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.chaos import SHIPPED, suite
-from ftray.session.spec import SpecError, goes_on, parse_spec
+from ftray.session.spec import SpecError, parse_spec
 from ftray.sim.heads import schedules as s
 from ftray.sim.heads.faults import Fault
 from ftray.user_input.files import Document, UserFileError, text_of
@@ -62,36 +62,25 @@ def histories_seeds() -> list[bytes]:
 
 
 def schedules(data: bytes) -> None:
-    """A schedule is refused with its place, or comes back as it was."""
+    """A schedule is refused, or comes back as it was."""
     cluster = s.Cluster(3, 12, 6000.0)
-    error = refusal(lambda: s.faults_of(Document(data), cluster), UserFileError)
-    if error is None:
+    if refusal(lambda: s.faults_of(Document(data), cluster), UserFileError) is None:
         faults = s.faults_of(Document(data), cluster)
         assert s.faults_of(Document(s.encode(faults)), cluster) == faults
-    else:
-        _has_place(error, data)
-
-
-def _has_place(error: Exception, data: bytes) -> None:
-    assert isinstance(error, UserFileError)
-    assert 1 <= error.line <= data.count(b"\n") + data.count(b"\r") + 1 and error.column >= 1
 
 
 def schedules_seeds() -> list[bytes]:
     faults = [Fault(0, 1.5, "kill", -1, 0, 10.0, 0.5, True), Fault(1, 20.0, "cut_client", 3, 1, 1e2, 1.0, False)]
     plain = s.encode(faults, "how")
-    return [plain, plain.decode().encode("utf-16"), plain.replace(b"]", b",]"), s.encode([])]
+    return [plain, plain.decode().encode("utf-16"), s.encode([])]
 
 
 def suites(data: bytes) -> None:
-    """A suite is refused with its place, or can be planned."""
-    error = refusal(lambda: suite.read(data), UserFileError)
-    if error is None:
+    """A suite is refused, or can be planned."""
+    if refusal(lambda: suite.read(data), UserFileError) is None:
         read = suite.read(data)
         assert suite.checked(read) == read
         suite.plan(read, Random(0))
-    else:
-        _has_place(error, data)
 
 
 def suites_seeds() -> list[bytes]:
@@ -102,7 +91,6 @@ def suites_seeds() -> list[bytes]:
 
 def specifications(data: bytes) -> None:
     """A specification is refused, or is one."""
-    goes_on(data)
     error = refusal(lambda: parse_spec(data), SpecError)
     assert error is None or isinstance(error, SpecError)
 

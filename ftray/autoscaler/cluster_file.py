@@ -1,13 +1,12 @@
 """Reads and checks a cluster file; docs/reference/autoscaling.md and ssh.md list its keys.
 
-Role: shell only in `read_cluster_file`. Every error gives the line and the key. A provider's settings are checked
-against its `Options` and `NodeOptions`, so a provider needs no parser of its own.
+Role: shell only in `read_cluster_file`. Every error names the key, or the line of invalid TOML. A provider's settings
+are checked against its `Options` and `NodeOptions`, so a provider needs no parser of its own.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import os
 import re
@@ -24,7 +23,7 @@ from ftray.exceptions import FtrayError
 from ftray.memory.logic.victims import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
 from ftray.session.spec import SpecError, endpoints_of
-from ftray.user_input.files import Path, UserFileError, suggest_names
+from ftray.user_input.files import Path, UserFileError, error_at, suggest_names
 from ftray.user_input.sizes import parse_size
 from ftray.user_input.toml import TomlDocument
 from ftray.wire.endpoints import split_advertised
@@ -126,7 +125,7 @@ def read_cluster_file(path: str | os.PathLike[str]) -> ClusterFile:
         return parse_cluster_file(data, folder)
     except UserFileError as error:
         hint = ". A cluster file is TOML, not YAML or JSON" if path.endswith((".yaml", ".yml", ".json")) else ""
-        raise ClusterFileError(f"{path}, {error}{hint}") from None
+        raise ClusterFileError(f"{path}: {error}{hint}") from None
 
 
 def read_autoscaling_spec(path: str | os.PathLike[str]) -> ClusterSpec:
@@ -151,7 +150,7 @@ class _Reader:
         self._check_plain((), self._document.value)
         top = self._table((), self._document.value, _Top)
         if not _CLUSTER_NAME.fullmatch(top.name):
-            raise self._error(("name",), "use up to 40 lowercase letters, digits and inner hyphens")
+            raise error_at(("name",), "use up to 40 lowercase letters, digits and inner hyphens")
         if top.ssh is not None:
             return self._with_hosts(top, top.ssh)
         options = dict(top.provider)
@@ -160,14 +159,14 @@ class _Reader:
             known = suggest_names(str(provider), providers.NAMES)
             if provider == "ssh":
                 known = '. List the machines in a table [ssh] instead, as hosts = ["a", "b"]'
-            raise self._error(("provider", "type"), f"there is no provider {provider!r}{known}")
+            raise error_at(("provider", "type"), f"there is no provider {provider!r}{known}")
         module = providers.module_of(provider)
         options = self._options(("provider",), options, module.Options, also=("type",))
         if not top.node_types:
             example = "[node_types.worker] with resources = { CPU = 4 } and max_nodes = 10"
-            raise self._error(("node_types",), f"there is no node type: add one, such as {example}")
+            raise error_at(("node_types",), f"there is no node type: add one, such as {example}")
         if len(top.node_types) > NODE_TYPES_MAX:
-            raise self._error(("node_types",), f"the limit is {NODE_TYPES_MAX} node types")
+            raise error_at(("node_types",), f"the limit is {NODE_TYPES_MAX} node types")
         types = tuple(
             self._node_type(name, table, top.max_nodes, module.NodeOptions) for name, table in top.node_types.items()
         )
@@ -176,7 +175,7 @@ class _Reader:
             types = tuple(msgspec.structs.replace(x, labels=implied(settings, x) | x.labels) for x in types)
         needed = sum(each.min_nodes for each in types)
         if top.max_nodes is not None and needed > top.max_nodes:
-            raise self._error(("max_nodes",), f"{top.max_nodes} is below the sum of all min_nodes, {needed}")
+            raise error_at(("max_nodes",), f"{top.max_nodes} is below the sum of all min_nodes, {needed}")
         timeouts = {"idle_timeout_s": top.idle_timeout_s, "join_timeout_s": top.join_timeout_s}
         spec = ClusterSpec(
             name=top.name,
@@ -192,18 +191,18 @@ class _Reader:
     def _node_type(self, name: str, table: dict[str, Any], limit: int | None, options: type[T]) -> NodeType:
         path = ("node_types", name)
         if name.lower() == "head":
-            raise self._error(path, "this name is reserved: describe the heads in [head]")
+            raise error_at(path, "this name is reserved: describe the heads in [head]")
         if not _TYPE_NAME.fullmatch(name):
-            raise self._error(path, "a node type's name has up to 63 letters, digits, and inner '-', '_' or '.'")
+            raise error_at(path, "a node type's name has up to 63 letters, digits, and inner '-', '_' or '.'")
         given = self._table(path, table, _Type)
         maximum = limit if given.max_nodes is None else given.max_nodes
         if maximum is None:
-            raise self._error(path, "max_nodes is missing: set it here, or at the top of the file for all types")
+            raise error_at(path, "max_nodes is missing: set it here, or at the top of the file for all types")
         if given.min_nodes > maximum:
-            raise self._error((*path, "min_nodes"), f"{given.min_nodes} is above max_nodes, {maximum}")
+            raise error_at((*path, "min_nodes"), f"{given.min_nodes} is above max_nodes, {maximum}")
         resources = self._offer(path, given)
         if not resources:
-            raise self._error((*path, "resources"), "a node needs a resource to offer, such as { CPU = 4 }")
+            raise error_at((*path, "resources"), "a node needs a resource to offer, such as { CPU = 4 }")
         return NodeType(
             name=name,
             resources=resources,
@@ -218,13 +217,13 @@ class _Reader:
         """Checks a node's labels and resources, and returns the resources."""
         for key, entries in (("resources", given.resources), ("labels", given.labels)):
             if len(entries) > ENTRIES_MAX:
-                raise self._error((*path, key), f"the limit is {ENTRIES_MAX} entries")
+                raise error_at((*path, key), f"the limit is {ENTRIES_MAX} entries")
         for key, value in given.labels.items():
             if key.startswith("ftray.io/") or key in NODE_ID_LABELS:
-                raise self._error((*path, "labels", key), "this label is reserved: ftray sets it")
+                raise error_at((*path, "labels", key), "this label is reserved: ftray sets it")
             if not key.strip() or max(len(key), len(value)) > TEXT_LENGTH_MAX:
                 reason = f"a label needs a key, and its key and value have at most {TEXT_LENGTH_MAX} characters"
-                raise self._error((*path, "labels", key), reason)
+                raise error_at((*path, "labels", key), reason)
         resources: dict[str, float] = {}
         for key, amount in given.resources.items():
             resources |= self._resource((*path, "resources", key), key, amount)
@@ -232,11 +231,11 @@ class _Reader:
 
     def _resource(self, path: Path, name: str, amount: Any) -> dict[str, float]:
         if _BUILT_IN.get(name.lower(), name) != name:
-            raise self._error(path, f"write {_BUILT_IN[name.lower()]}, or tasks will not find this resource")
+            raise error_at(path, f"write {_BUILT_IN[name.lower()]}, or tasks will not find this resource")
         if name == "object_store_memory":
-            raise self._error(path, "this is not a resource: move it out of resources, into the node type")
+            raise error_at(path, "this is not a resource: move it out of resources, into the node type")
         if name.startswith("node:") or len(name) > TEXT_LENGTH_MAX:
-            raise self._error(path, f"a name has at most {TEXT_LENGTH_MAX} characters, and 'node:' is reserved")
+            raise error_at(path, f"a name has at most {TEXT_LENGTH_MAX} characters, and 'node:' is reserved")
         if name == MEMORY:
             amount = self._size(path, amount)
         amount = self._value(path, amount, Annotated[float, msgspec.Meta(ge=0)])
@@ -249,11 +248,11 @@ class _Reader:
         path = ("head",)
         head = self._table(path, {**table, "object_store_memory": self._store_size(path, table)}, Head)
         if head.count not in HEAD_COUNTS:
-            raise self._error((*path, "count"), f"a cluster has 1, 3 or 5 heads, not {head.count}")
+            raise error_at((*path, "count"), f"a cluster has 1, 3 or 5 heads, not {head.count}")
         self._resource((*path, "num_cpus"), CPU, head.num_cpus)
         for key, port in (("port", head.port), ("dashboard_port", head.dashboard_port)):
             if port and port + head.count > 65536:
-                raise self._error((*path, key), f"{head.count} heads need {head.count} consecutive ports below 65536")
+                raise error_at((*path, key), f"{head.count} heads need {head.count} consecutive ports below 65536")
         if head.advertise:
             with self._blaming((*path, "advertise")):
                 if split_advertised(head.advertise)[1]:
@@ -264,17 +263,17 @@ class _Reader:
                     endpoints_of(head.address)
             for key in table:
                 if key not in ("address", "tls_dir"):
-                    raise self._error((*path, key), "with address, no head is started: remove one of the two keys")
+                    raise error_at((*path, key), "with address, no head is started: remove one of the two keys")
         return head
 
     def _with_hosts(self, top: _Top, table: dict[str, Any]) -> ClusterFile:
         for key in self._document.value:
             if key not in ("name", "ssh", "head"):
-                raise self._error((key,), "this key is for the autoscaler, and a file with [ssh] has fixed hosts")
+                raise error_at((key,), "this key is for the autoscaler, and a file with [ssh] has fixed hosts")
         head = self._head(top.head)
         for key in top.head:
             if key not in ("count", "tls_dir", *_SSH_HEAD_OPTIONS):
-                raise self._error(("head", key), "with [ssh], a head uses its host's address, node_port and directory")
+                raise error_at(("head", key), "with [ssh], a head uses its host's address, node_port and directory")
         given = self._table(("ssh",), table, SshTable)
         shared = self._host_settings(("ssh",), table, given)
         hosts: dict[str, Host] = {}
@@ -282,10 +281,10 @@ class _Reader:
             path = ("ssh", "hosts", index)
             host = self._host(path, {"host": entry} if isinstance(entry, str) else entry, shared)
             if hosts.setdefault(host.key, host) is not host:
-                raise self._error(path, f"{host.host} is listed twice")
+                raise error_at(path, f"{host.host} is listed twice")
         count = head.count if "count" in top.head or len(hosts) < 3 else 3
         if count > len(hosts):
-            raise self._error(("head", "count"), f"{count} heads need {count} hosts, and the file lists {len(hosts)}")
+            raise error_at(("head", "count"), f"{count} heads need {count} hosts, and the file lists {len(hosts)}")
         options = {option: str(getattr(head, key)) for key, option in _SSH_HEAD_OPTIONS.items() if key in top.head}
         ssh = SshCluster(hosts=tuple(hosts.values()), packages=given.packages, head_count=count, head_options=options)
         return ClusterFile(ClusterSpec(name=top.name, node_types=()), head, ssh)
@@ -332,12 +331,12 @@ class _Reader:
         values = {key: self._value((*path, key), value, fields[key].type) for key, value in table.items()}
         for key, field in fields.items():
             if field.required and key not in table:
-                raise self._error(path, f"{key} is missing")
+                raise error_at(path, f"{key} is missing")
         try:
             return kind(**{fields[key].name: value for key, value in values.items()})
         except (TypeError, ValueError) as error:  # From `__post_init__`, whose message should name the key.
             named = next((word for word in re.findall(r"\w+", str(error)) if word in table), None)
-            raise self._error((*path, named) if named else path, str(error)) from None
+            raise error_at((*path, named) if named else path, str(error)) from None
 
     def _resolved(self, path: Path, value: Any, kind: inspect.Type, also: tuple[str, ...] = ()) -> Any:
         """The value with absolute paths. Rejects unknown keys, at any depth."""
@@ -362,14 +361,14 @@ class _Reader:
         known = {field.encode_name: field.type for field in kind.fields}
         for key in table:
             if key not in known:
-                raise self._error((*path, key), _unknown(key, [*also, *known], top=not path))
+                raise error_at((*path, key), _unknown(key, [*also, *known], top=not path))
         return {key: self._resolved((*path, key), each, known[key]) for key, each in table.items()}
 
     def _absolute_path(self, path: Path, value: str) -> str:
         """Resolves a file name against the folder of the cluster file."""
         resolved = os.path.normpath(os.path.join(self._folder, os.path.expanduser(value)))
         if not value.strip() or not is_text(resolved):
-            raise self._error(path, f"{resolved if value.strip() else value!r} is empty or not valid UTF-8")
+            raise error_at(path, f"{resolved if value.strip() else value!r} is empty or not valid UTF-8")
         return resolved
 
     def _value(self, path: Path, value: Any, kind: Any) -> Any:
@@ -383,7 +382,7 @@ class _Reader:
                 steps = re.findall(r"\.(\w+)|\[(\d+)\]", inner.partition("[...]")[0])
                 path = (*path, *(name or int(index) for name, index in steps))
             reason = re.sub(r"`(\w+)(?: \| null)?`", lambda match: _TYPE_WORDS.get(match[1], match[1]), reason)
-            raise self._error(path, reason[:1].lower() + reason[1:]) from None
+            raise error_at(path, reason[:1].lower() + reason[1:]) from None
         if isinstance(converted, float | int):  # It may have been quoted.
             self._check_plain(path, converted)
         return converted
@@ -391,29 +390,25 @@ class _Reader:
     def _check_plain(self, path: Path, value: Any) -> None:
         """Rejects what TOML allows, but neither the GCS nor a command line can hold."""
         if len(path) > DEPTH_MAX:
-            raise self._error(path[:4], f"tables and lists are nested more than {DEPTH_MAX} deep")
+            raise error_at(path[:4], f"tables and lists are nested more than {DEPTH_MAX} deep")
         if isinstance(value, dict | list):
             for key, each in value.items() if isinstance(value, dict) else enumerate(value):
                 self._check_plain((*path, key), key)
                 self._check_plain((*path, key), each)
         elif isinstance(value, str):
             if "\0" in value:
-                raise self._error(path, "text cannot contain a NUL character")
+                raise error_at(path, "text cannot contain a NUL character")
         elif not isinstance(value, int | float):
-            raise self._error(path, "put a date or time in quotes")
+            raise error_at(path, "put a date or time in quotes")
         elif abs(value) >= 1 << 63 or math.isnan(value):
-            raise self._error(path, "expected a finite number below 2**63")
+            raise error_at(path, "expected a finite number below 2**63")
 
     @contextlib.contextmanager
     def _blaming(self, path: Path) -> Iterator[None]:
         try:
             yield
         except (ValueError, SpecError) as error:
-            raise self._error(path, str(error)) from None
-
-    def _error(self, path: Path, reason: str) -> UserFileError:
-        steps = (str(step) if re.fullmatch(r"[\w-]{1,80}", str(step)) else json.dumps(str(step)[:80]) for step in path)
-        return self._document.error(path, f"{'.'.join(steps)}: {reason}")
+            raise error_at(path, str(error)) from None
 
 
 def _is_valid(value: Any, kind: Any) -> bool:

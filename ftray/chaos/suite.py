@@ -1,6 +1,6 @@
 """The suite format: a cluster, a workload, a fault schedule and checks.
 
-Role: pure. `read` parses TOML into a valid `Suite`, or reports the error with line and column. `plan` draws the
+Role: pure. `read` parses TOML into a valid `Suite`, or reports the error with its key or line. `plan` draws the
 schedule for a seed.
 
 Rules: names of kinds, targets and workloads are case-insensitive, and - equals _ . Impossible suites are rejected
@@ -20,7 +20,7 @@ from ftray.chaos.faults import ACTIONS, REAL, Fault, FaultKind, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
 from ftray.scheduling.resources import CPU, GPU, parse_resources
-from ftray.user_input.files import Path, UserFileError, suggest_names
+from ftray.user_input.files import Path, UserFileError, error_at, suggest_names
 from ftray.user_input.toml import TomlDocument
 
 if TYPE_CHECKING:
@@ -183,17 +183,17 @@ class ImpossibleError(ValueError):
 def read(data: bytes) -> Suite:
     """Parses and validates a suite file. Raises UserFileError with the location."""
     if len(data) > FILE_BYTES_MAX:
-        raise UserFileError(1, 1, f"a suite file has at most {FILE_BYTES_MAX >> 20} MiB, and this one is larger")
+        raise UserFileError(f"a suite file has at most {FILE_BYTES_MAX >> 20} MiB, and this one is larger")
     document = TomlDocument(data)
     if not document.value:
-        raise document.error((), "the suite is empty: add a [[fault]] with a kind and a target")
+        raise UserFileError("the suite is empty: add a [[fault]] with a kind and a target")
     if isinstance(document.value.get("fault"), dict):
-        raise document.error(("fault",), "write [[fault]], in two pairs of brackets: there can be several")
+        raise error_at(("fault",), "write [[fault]], in two pairs of brackets: there can be several")
     suite = document.read_as(Suite)
     try:
         return checked(suite)
     except ImpossibleError as error:
-        raise document.error(error.path, str(error)) from None
+        raise error_at(error.path, str(error)) from None
 
 
 def checked(suite: Suite) -> Suite:

@@ -212,10 +212,12 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read_token_file(path: str) -> str:
+    from ftray.user_input.files import text_of
+
     with contextlib.suppress(OSError, ValueError):
         if os.path.isfile(path) and os.path.getsize(path) <= TOKEN_FILE_BYTES_MAX:
-            with open(path, encoding="ascii") as file:
-                if token := bytes.fromhex(file.read()):
+            with open(path, "rb") as file:
+                if token := bytes.fromhex(text_of(file.read())):
                     return token.hex()
     raise click.BadParameter("it must be a regular file with only the token, in hexadecimal", param_hint="--token-file")
 

@@ -35,11 +35,9 @@ them, then take minutes."""
 
 
 def read_spec(fd: int) -> bytes:
-    """Reads the specification, and nothing beyond its last line. Raises FtrayError."""
-    from ftray.session.spec import goes_on
-
+    """Reads the line with the specification, and nothing beyond it. Raises FtrayError."""
     text = bytearray()
-    while not text.endswith(b"\n") or goes_on(bytes(text)):
+    while not text.endswith(b"\n"):
         data = system.read(fd, 1)
         if not data:
             break

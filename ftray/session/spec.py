@@ -10,7 +10,6 @@ Rejected: command-line arguments (`ps` would show the token to all users).
 from __future__ import annotations
 
 import importlib
-import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -118,31 +117,12 @@ def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
         hook(text)
 
 
-def goes_on(data: bytes) -> bool:
-    """Whether the specification continues after this line: programs write one line, people several."""
-    if b"\0" in data:
-        return True  # UTF-16, which no program writes here: it is a file, so read to its end
-    text = data.decode("utf-8-sig", "replace")
-    try:
-        json.loads(text)
-    except json.JSONDecodeError as error:
-        return bool(text.strip()) and not text[error.pos :].strip()
-    except (ValueError, RecursionError):
-        pass
-    return False
-
-
 def parse_spec(line: bytes) -> NodeSpec:
-    """Parses a line of JSON, or a hand-written file. Raises SpecError."""
+    """Parses a line of JSON. Raises SpecError."""
     try:
         spec = msgspec.json.decode(line, type=NodeSpec)
-    except (ValueError, RecursionError):
-        from ftray.user_input.files import Document, UserFileError
-
-        try:
-            spec = Document(line).read_as(NodeSpec)
-        except UserFileError as error:
-            raise SpecError(f"invalid node specification: {error}") from None
+    except ValueError as error:
+        raise SpecError(f"invalid node specification: {error}") from None
     spec.session_root = received(spec.session_root) if spec.session_root else None
     spec.spill_directory = received(spec.spill_directory) if spec.spill_directory else None
     spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None

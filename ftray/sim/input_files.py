@@ -27,4 +27,4 @@ def read_json(path: Path, parse: Callable[[Document], T], error_type: type[Value
     except OSError as error:
         raise error_type(f"{path} can't be read: {error.strerror or error}") from None
     except UserFileError as error:
-        raise error_type(f"{path}, {error}") from None
+        raise error_type(f"{path}: {error}") from None

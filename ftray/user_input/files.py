@@ -1,25 +1,22 @@
-"""Reads text and JSON files that users wrote or saved with any program.
+"""Reads the text and JSON files that users write.
 
-Role: pure. Takes bytes and returns text or a validated value; errors give the line and column. Every command and
-function reads user files through this module, so all read them alike.
+Role: pure. Takes bytes and returns text or a validated value. Every command and function reads user files through this
+module, so all read them alike.
 
 Rules
-- A byte-order mark gives the encoding, as do the NULs of UTF-16 and UTF-32 without one. Other files are UTF-8 or, from
-  older programs, Windows-1252. A mix of multibyte UTF-8 and invalid bytes is rejected as damaged.
-- Lines end with LF, CRLF or CR.
-- Trailing commas, quoted numbers and integers written as 3.0 are accepted. Unknown and duplicate keys are errors,
-  because they would silently change the meaning.
+- A file is UTF-8, UTF-16 or UTF-32, as the standard library detects it. Lines end with LF, CRLF or CR.
+- An error of encoding or syntax names its line, and a wrong value names its key.
+- Unknown and duplicate keys are errors, because they would silently change the meaning.
 
-Rejected: guessing among legacy encodings (a wrong guess is worse than none); our own JSON parser that tracks positions
-(slower; positions are looked up only on errors); JSON5 (other tools for such files reject comments and bare keys).
+Rejected: falling back to a legacy encoding (it misreads all the others); repairing JSON (other tools reject such a
+file); finding the line of a key (it takes a second parser).
 """
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -27,50 +24,38 @@ T = TypeVar("T")
 Path = tuple[str | int, ...]
 """Keys and indexes that lead from the whole document to a part of it."""
 
-DIGITS_MAX = 400
-"""More digits than any machine number has."""
-
-_TRAILING_COMMA = re.compile(r'("(?:[^"\\]++|\\.)*+(?:"|\Z))|(?<=[\w"\]}])\s*+,(?=\s*[\]}])', re.DOTALL)
-"""Matches a quoted string, to skip it, or a trailing comma."""
-_WORD = re.compile(r"[^\W\d_]+")
-_PATH_IN_ERROR = re.compile(r" - at `\$(.*)`$", re.DOTALL)
-"""How msgspec reports the location of an error."""
-_STEP = re.compile(r"\.([^.\[]+)|\[(\d+)\]")
+DEPTH_MAX = 100
+INTEGER_BITS_MAX = 1000
+"""A larger integer could not be converted to a float."""
+_TOO_DEEP = f"the values are nested too deeply: the limit is {DEPTH_MAX} levels"
 
 
 class UserFileError(ValueError):
-    """An error in a text. The message starts with the position, so that a file name can be prepended."""
+    """A mistake in a file. The caller prepends the file's name to the message."""
 
-    def __init__(self, line: int, column: int, reason: str) -> None:
-        super().__init__(f"line {line}, column {column}: {reason}")
-        self.line = line
-        """Starts at 1, like `column`."""
-        self.column = column
-        self.reason = reason
 
-    def __reduce__(self) -> tuple[type[UserFileError], tuple[int, int, str]]:
-        return type(self), (self.line, self.column, self.reason)
+def error_at(path: Path, reason: str) -> UserFileError:
+    """An error that names a part of a document, such as `faults[2].kind`."""
+    place = "".join(f"[{step}]" if isinstance(step, int) else f".{_key_text(step)}" for step in path)
+    return UserFileError(f"{place.removeprefix('.')}: {reason}" if path else reason)
+
+
+def _key_text(key: str) -> str:
+    return key[:80] if key.replace("-", "_").isidentifier() else json.dumps(key[:80])
 
 
 def text_of(data: bytes) -> str:
-    """Decodes the text, with LF line endings. Raises UserFileError if it is not text."""
+    """Decodes the text, with LF line endings. Raises UserFileError for another encoding."""
     encoding = json.detect_encoding(data)
     try:
-        text = data.decode(encoding)
+        return _newlines(data.decode(encoding))
     except UnicodeDecodeError as error:
-        before = data[: error.start].decode(encoding, "replace")
-        if encoding not in ("utf-8", "utf-8-sig"):
-            raise _error_after(
-                before, f"invalid {encoding.upper()}, although the file begins with its byte order mark"
-            ) from None
-        if any("\x7f" < char != "\ufffd" for char in data.decode(encoding, "replace")):
-            raise _error_after(before, f"the byte 0x{data[error.start]:02X} is invalid UTF-8") from None
-        try:
-            text = data.decode("cp1252")
-        except UnicodeDecodeError as other:
-            reason = f"the byte 0x{data[other.start]:02X} is neither UTF-8 nor Windows-1252: save the file as UTF-8"
-            raise _error_after(data[: other.start].decode("cp1252"), reason) from None
-    return _newlines(text)
+        line = _newlines(error.object[: error.start].decode(encoding)).count("\n") + 1
+        raise UserFileError(f"line {line} is not valid UTF-8 or UTF-16: save the file as UTF-8") from None
+
+
+def _newlines(text: str) -> str:
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def suggest_names(name: str, known: Iterable[str]) -> str:
@@ -83,109 +68,62 @@ def suggest_names(name: str, known: Iterable[str]) -> str:
 
 
 class Document:
-    """A user's JSON document, with position lookup. Raises UserFileError for invalid JSON."""
+    """A user's JSON document. Raises UserFileError if it is invalid."""
 
-    __slots__ = ("_text", "value")
+    FORMAT = "JSON"
 
     def __init__(self, data: bytes) -> None:
-        self._text = text_of(data)
+        text = text_of(data)
         try:
-            self.value: Any = self._decoded()
-            """The decoded document. `read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
-        except json.JSONDecodeError:
-            self._text = _TRAILING_COMMA.sub(lambda match: match[1] or " " * len(match[0]), self._text)
-            try:
-                self.value = self._decoded()
-            except json.JSONDecodeError as error:
-                raise self._error_at(error.pos, _explained(self._text, error)) from None
+            self.value: Any = self._parse(text)
+        except ValueError as error:
+            raise UserFileError(f"invalid {self.FORMAT}: {error}") from None
+        except RecursionError:
+            raise UserFileError(_TOO_DEEP) from None
+        _check(self.value, None, ())
+
+    def _parse(self, text: str) -> Any:
+        return json.loads(text, object_pairs_hook=_without_duplicates, parse_constant=_refuse_constant)
 
     def read_as(self, kind: type[T]) -> T:
         """The document as a value of that type, a msgspec struct or a dataclass. Raises UserFileError."""
+        _check(self.value, msgspec.inspect.type_info(kind), ())
         try:
-            self._find_invalid(self.value, msgspec.inspect.type_info(kind), ())
             return msgspec.convert(self.value, kind, strict=False)
-        except RecursionError:
-            raise self._error_at(0, _TOO_DEEP) from None
         except msgspec.ValidationError as error:
-            found = _PATH_IN_ERROR.search(str(error))
-            steps = found[1].partition("[...]")[0] if found else ""  # msgspec does not name dict keys
-            path = tuple(name or int(index) for name, index in _STEP.findall(steps))
-            reason = str(error)[: found.start()] if found else str(error)
-            if path and isinstance(path[-1], str):
-                reason = f"{path[-1]!r}: {reason}"
-            raise self.error(path, reason) from None
+            raise UserFileError(str(error)) from None
 
-    def error(self, path: Path, reason: str) -> UserFileError:
-        """Builds an error for a part of the document, located at the deepest step of `path` that exists."""
-        return self._error_at(self._position(path), reason)
 
-    def _decoded(self) -> Any:
-        try:
-            return json.loads(
-                self._text,
-                object_pairs_hook=_object,
-                parse_int=_integer,
-                parse_constant=lambda name: _Invalid(f"{name} is not a valid JSON number"),
-            )
-        except RecursionError:
-            raise self._error_at(0, _TOO_DEEP) from None
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    table: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in table:
+            raise ValueError(f"the key {name!r:.100} appears twice in one object: delete one")
+        table[name] = value
+    return table
 
-    def _find_invalid(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
-        """Raises UserFileError for mistakes that a parser would accept."""
-        if isinstance(value, dict):
-            known = _fields_of(value, kind)
-            inner = kind.value_type if isinstance(kind, msgspec.inspect.DictType) else None
-            for name, each in value.items():
-                if known is not None and name not in known:
-                    raise self.error((*path, name), f"there is no {name!r}{suggest_names(name, known)}")
-                self._find_invalid(each, known[name] if known is not None else inner, (*path, name))
-        elif isinstance(value, list):
-            inner = kind.item_type if isinstance(kind, msgspec.inspect.CollectionType) else None
-            for index, each in enumerate(value):
-                self._find_invalid(each, inner, (*path, index))
-        elif isinstance(value, _Invalid):
-            raise self.error(path, value.reason)
 
-    def _position(self, path: Path) -> int:
-        """The offset of a part. An object member starts at its key, the last one if duplicated."""
-        # accepts any length
-        text = self._text
-        decoder = json.JSONDecoder(parse_int=len)
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a number")
 
-        def after_space(at: int) -> int:
-            while text[at : at + 1].isspace():
-                at += 1
-            return at
 
-        at = start = after_space(0)
-        for step in path:
-            opening = text[at : at + 1]
-            if opening != ("{" if isinstance(step, str) else "["):
-                return start
-            found = -1
-            at = after_space(at + 1)
-            index = 0
-            while text[at] not in "]}":
-                begin = at
-                key = None
-                if opening == "{":
-                    key, at = decoder.raw_decode(text, at)
-                    at = after_space(after_space(at) + 1)  # and the colon
-                if step == (index if key is None else key):
-                    found = at
-                    start = begin
-                _, at = decoder.raw_decode(text, at)
-                at = after_space(at)
-                if text[at] == ",":
-                    at = after_space(at + 1)
-                index += 1
-            if found < 0:
-                return start
-            at = found
-        return start
-
-    def _error_at(self, position: int, reason: str) -> UserFileError:
-        return _error_after(self._text[:position], reason)
+def _check(value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
+    """Raises UserFileError for keys that `kind` lacks, and for values that are too deep or too large to handle."""
+    if len(path) > DEPTH_MAX:
+        raise error_at(path[:1], _TOO_DEEP)
+    if isinstance(value, dict):
+        known = _fields_of(value, kind)
+        inner = kind.value_type if isinstance(kind, msgspec.inspect.DictType) else None
+        for name, each in value.items():
+            if known is not None and name not in known:
+                raise error_at(path, f"there is no {name!r:.100}{suggest_names(name, known)}")
+            _check(each, known[name] if known is not None else inner, (*path, name))
+    elif isinstance(value, list):
+        inner = kind.item_type if isinstance(kind, msgspec.inspect.CollectionType) else None
+        for index, each in enumerate(value):
+            _check(each, inner, (*path, index))
+    elif isinstance(value, int) and value.bit_length() > INTEGER_BITS_MAX:
+        raise error_at(path, "this number has too many digits")
 
 
 def _fields_of(
@@ -201,60 +139,3 @@ def _fields_of(
     if isinstance(kind, msgspec.inspect.StructType) and kind.tag_field:
         fields[kind.tag_field] = None
     return fields
-
-
-_TOO_DEEP = "lists and objects are nested too deeply here"
-QUOTES = "'\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb`"
-
-
-class _Invalid:
-    """A placeholder for a value that the parser accepts but that must be a mistake."""
-
-    __slots__ = ("reason",)
-
-    def __init__(self, reason: str) -> None:
-        self.reason = reason
-
-
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    made = dict(pairs)
-    if len(made) < len(pairs):
-        seen: set[str] = set()
-        for name, _ in pairs:
-            if name in seen:
-                made[name] = _Invalid(f"{name!r} appears twice: delete one")
-            seen.add(name)
-    return made
-
-
-def _integer(digits: str) -> Any:
-    return int(digits) if len(digits) <= DIGITS_MAX else _Invalid(f"a number with {len(digits):,} digits")
-
-
-def _newlines(text: str) -> str:
-    return text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text
-
-
-def _error_after(before: str, reason: str) -> UserFileError:
-    """An error at the position after `before`."""
-    before = _newlines(before)
-    return UserFileError(before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1, reason)
-
-
-def _explained(text: str, error: json.JSONDecodeError) -> str:
-    """Explains a syntax error to a user who is not a JSON expert."""
-    rest = text[error.pos : error.pos + 20]
-    word = _WORD.match(rest)
-    if not text.strip():
-        return "the file is empty"
-    if not rest.strip():
-        return "unexpected end of the file"
-    if rest[0] in QUOTES:
-        return f'JSON strings need straight double quotes ("), not {rest[0]}'
-    if rest[0].isdigit() and re.search(r"\d,$", text[: error.pos]):
-        return "JSON numbers use a decimal point, not a comma"
-    if rest[0] in "/#":
-        return "JSON has no comments"
-    if word and (fixed := {"true": "true", "false": "false", "null": "null", "none": "null"}.get(word[0].lower())):
-        return f"write {fixed} instead of {word[0]}"
-    return f"invalid JSON ({error.msg})"

@@ -154,8 +154,8 @@ def read_pem(path: str) -> str:
         raise TlsError(f"{path} is larger than {FILE_BYTES_MAX:,} bytes, so it is not a certificate or a key")
     try:
         return text_of(data)
-    except UserFileError:
-        raise TlsError(f"{path} is not text: convert it to PEM") from None
+    except UserFileError as error:
+        raise TlsError(f"{path}: {error}, in the PEM format") from None
 
 
 def read_certificates(path: str) -> str:

@@ -75,7 +75,7 @@ def test_options_in_all_spellings() -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_files_as_people_save_them(tmp_path: Path, encoding: str, newline: str) -> None:
     text = 'a==1 \\\n    --hash=sha256:00\n    # via café \\\nb; os_name == "posix"\t# why\n\nc @ http://x/c.zip#egg=c'

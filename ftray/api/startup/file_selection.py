@@ -20,12 +20,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from ftray.api.startup.git_ignores import GitIgnores, git_ignores, read_patterns
-from ftray.api.startup.ignoring import Rules, lines_of, requests, verdict_of
+from ftray.api.startup.ignoring import Rules, requests, verdict_of
 from ftray.api.startup.secret_files import has_secret_content, has_secret_name
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.portability.platforms import O_BINARY, O_NONBLOCK
 from ftray.raylet.runtime_envs.packages import DEPTH_MAX
 from ftray.token_variables import given_token
+from ftray.user_input.files import UserFileError, text_of
 from ftray.wire.text import is_text, visible
 
 LEFT_OUT = (".git", ".venv", "venv", "__pycache__")
@@ -208,7 +209,7 @@ class _Walk:
             folder = folder._replace(git=folder.git.with_file_in(path))
         for name in IGNORE_FILES:
             if name in entries:
-                lines = lines_of(read_patterns(entries[name].path))
+                lines = _own_patterns(entries[name].path)
                 folder = folder._replace(
                     rules=(*folder.rules, Rules(folder.inner, lines)),
                     requests=(*folder.requests, Rules(folder.inner, requests(lines))),
@@ -312,3 +313,11 @@ def _is_dir(entry: os.DirEntry[str]) -> bool:
         return entry.is_dir()
     except OSError:
         return False
+
+
+def _own_patterns(path: str) -> list[str]:
+    """The lines of one of `IGNORE_FILES`. Raises OSError."""
+    try:
+        return text_of(read_patterns(path)).split("\n")
+    except UserFileError as error:
+        raise OSError(0, str(error), path) from None

@@ -75,14 +75,11 @@ def requests(lines: Iterable[str]) -> list[str]:
 
 
 def lines_of(data: bytes) -> list[str]:
-    """Returns the patterns in a file of any encoding."""
+    """Returns the patterns in one of git's files. Git compares bytes, so it refuses no encoding."""
     try:
-        lines = text_of(data).split("\n")
+        return text_of(data).split("\n")
     except UserFileError:
-        lines = []
-    # Git compares bytes, and file names need not be UTF-8 either.
-    as_git = data.decode("utf-8", "surrogateescape")
-    return [*as_git.split("\n"), *lines] if _SURROGATE.search(as_git) and b"\0" not in data else lines
+        return re.split(r"\r?\n", data.decode("utf-8-sig", "surrogateescape"))
 
 
 def _parse(line: str) -> _Pattern | None:
@@ -103,7 +100,6 @@ def _parse(line: str) -> _Pattern | None:
     return _Pattern(matches, subject, not pattern.include, line != body)
 
 
-_SURROGATE = re.compile("[\ud800-\udfff]")
 _SPACES = re.compile(r"(?<!\\) +$")
 _STARS = re.compile(r"\*{3,}")
 """Extra stars do not change the meaning, but each multiplies the matching cost."""

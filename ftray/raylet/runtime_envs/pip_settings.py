@@ -19,7 +19,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from ftray.requirements import Option
-from ftray.user_input.files import text_of
+from ftray.user_input.files import UserFileError, text_of
 
 IN_FILE = ("--extra-index-url", "--find-links", "--no-index", "--requirement", "--constraint")
 """Options that both tools accept in a requirements file, and whose values may hold credentials."""
@@ -142,7 +142,9 @@ def read_config(variables: Mapping[str, str]) -> dict[str, str]:
                 parser.read_string(text_of(file.read()))
         except OSError:
             continue  # as pip does
-        except (configparser.Error, ValueError) as error:  # its text quotes the line, which may hold a password
+        except UserFileError as error:
+            raise ValueError(f"pip's configuration file {path}: {error}") from None
+        except configparser.Error as error:  # its text quotes the line, which may hold a password
             raise ValueError(f"pip's configuration file {path} is damaged ({type(error).__name__})") from None
         for section in filter(parser.has_section, sections):
             sections[section].update({_setting(name): value for name, value in parser.items(section)})

@@ -117,7 +117,7 @@ class Reader:
         except OSError as error:
             raise ValueError(f"the requirements file {path} can't be read: {error.strerror}") from None
         except UserFileError as error:
-            raise ValueError(f"{path}, {error}") from None
+            raise ValueError(f"{path}: {error}") from None
         self._chars += len(data if text is None else text)
         if text is None or self._chars > TEXT_CHARS_MAX:
             raise ValueError(f"with {path}, the requirements are over the limit of {TEXT_CHARS_MAX:,} characters")

@@ -2,7 +2,7 @@
 
 Role: shell (it reads files).
 
-Rules: a mistake is reported with its line and column, and nothing of such a file is run. A program is rendered as
+Rules: a mistake is reported with its key or line, and nothing of such a file is run. A program is rendered as
 Python source, so every name in it is checked first. A file's name is derived from its content.
 """
 
@@ -27,7 +27,7 @@ from ftray.sim.cluster.fault_drawing import PERMANENT, SIMULATED
 from ftray.sim.cluster.scenario import VERSION, Scenario
 from ftray.sim.input_files import read_json
 from ftray.user_input import files as user_files
-from ftray.user_input.files import Document, UserFileError, suggest_names
+from ftray.user_input.files import Document, UserFileError, error_at, suggest_names
 
 FAULTS_MAX = 1_000
 STEPS_MAX = 20_000
@@ -88,17 +88,17 @@ def scenario_of(document: Document) -> Scenario:
     """Raises UserFileError."""
     version = document.value.get("version") if isinstance(document.value, dict) else None
     if isinstance(version, int) and version != VERSION:  # First, because another version may have other keys.
-        raise _wrong_version(document, version)
+        raise _wrong_version(version)
     scenario = document.read_as(Scenario)
     if scenario.version != VERSION:
-        raise _wrong_version(document, scenario.version)
+        raise _wrong_version(scenario.version)
     for path, reason in _problems(scenario):
-        raise document.error(path, reason)
+        raise error_at(path, reason)
     return scenario
 
 
-def _wrong_version(document: Document, version: int) -> UserFileError:
-    return document.error(("version",), f"the scenario has version {version}; this ftray reads version {VERSION}")
+def _wrong_version(version: int) -> UserFileError:
+    return UserFileError(f"the scenario has version {version}; this ftray reads version {VERSION}")
 
 
 def _problems(scenario: Scenario) -> Problems:

@@ -3,7 +3,7 @@
 Role: shell (it reads and writes files). A file is JSON: `{"version": 1, "replay": ..., "faults": [{"number": 0,
 "at_ms": 1200.0, "kind": "kill", ...}, ...]}`. Numbers round-trip exactly, so a replay has the same trace.
 
-Rules: an error is reported with its line and column, and nothing of an invalid file is used. A file's name is derived
+Rules: an error is reported with its key or line, and nothing of an invalid file is used. A file's name is derived
 from its faults, so no file overwrites another.
 """
 
@@ -20,7 +20,7 @@ import msgspec
 
 from ftray.sim.heads.faults import KINDS, LEADER, Fault
 from ftray.sim.input_files import read_json
-from ftray.user_input.files import Document, suggest_names
+from ftray.user_input.files import Document, UserFileError, error_at, suggest_names
 
 VERSION = 1
 FAULTS_MAX = 10_000
@@ -105,13 +105,13 @@ def faults_of(document: Document, cluster: Cluster | None) -> tuple[Fault, ...]:
     file = document.read_as(_File)
     if file.version != VERSION:
         reason = f"the schedule has version {file.version}; this ftray knows version {VERSION}"
-        raise document.error(("version",), reason)
+        raise UserFileError(reason)
     if len(file.faults) > FAULTS_MAX:
-        raise document.error(("faults", FAULTS_MAX), f"there are {len(file.faults)} faults; there may be {FAULTS_MAX}")
+        raise UserFileError(f"there are {len(file.faults)} faults; there may be {FAULTS_MAX}")
     faults = tuple([replace(fault, kind=fault.kind.lower()) for fault in file.faults])
     found = None if cluster is None else problem(faults, cluster)
     if found is not None:
-        raise document.error(("faults", found.place, found.field), found.reason)
+        raise error_at(("faults", found.place, found.field), found.reason)
     return faults
 
 

@@ -213,7 +213,7 @@ def test_a_node_updates_its_token_file_and_a_rotation_waits_while_it_cannot(tmp_
         start = ["start", "--address", cluster.endpoints[0], "--token-file", str(file), "--num-cpus", "0"]
         file.write_text("no token")
         assert "hexadecimal" in command(cluster, "", *start)["error"]
-        file.write_text(f"{cluster.token}\n")
+        file.write_text(f"{cluster.token}\r\n", "utf-16")  # as PowerShell writes it
         environ = os.environ | cluster.environ | {"FTRAY_TOKEN": "00"}
         words = [sys.executable, "-m", "ftray.cli", *start, "--block", "--json"]
         with subprocess.Popen(words, env=environ, stdout=subprocess.PIPE) as node:

@@ -172,7 +172,7 @@ def test_ignore_files_of_our_own_and_of_ray(tmp_path: Path, monkeypatch: pytest.
     assert names(pack(folder)) == found
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 def test_files_of_patterns_may_be_saved_by_any_editor(tmp_path: Path, encoding: str, end: str) -> None:
     """Windows' shells write UTF-16, and git says nothing of it."""
@@ -182,12 +182,19 @@ def test_files_of_patterns_may_be_saved_by_any_editor(tmp_path: Path, encoding: 
     assert names(pack(folder)) == ["b.py", "secret\x0bx"]
 
 
-def test_names_and_patterns_that_are_no_utf_8_are_compared_as_bytes(tmp_path: Path) -> None:
+def test_gits_patterns_that_are_no_utf_8_are_compared_as_bytes(tmp_path: Path) -> None:
     folder = put(tmp_path, "a.py")
     with open(os.fsencode(folder) + b"/f\xfcr \x81", "w"):
         pass
-    (folder / ".ftrayignore").write_bytes(b"f\xfcr \x81\n.f*\n")
+    (folder / ".gitignore").write_bytes(b"f\xfcr \x81\r\n.g*\n")
     assert names(pack(folder)) == ["a.py"]
+
+
+def test_our_own_patterns_in_another_encoding_are_refused(tmp_path: Path) -> None:
+    folder = put(tmp_path, "für.txt")
+    (folder / ".ftrayignore").write_bytes("*.log\nfür.txt\n".encode("cp1252"))
+    with pytest.raises(RuntimeEnvSetupError, match=r"\.ftrayignore \(line 2 .*save the file as UTF-8"):
+        pack(folder)
 
 
 def test_a_file_of_patterns_that_is_none_is_named(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def run(*words: object, stdin: bytes = b"") -> Result:
     return result
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_a_history_may_be_saved_by_any_editor(tmp_path: Path, encoding: str, end: str) -> None:
     path = tmp_path / "history.jsonl"
@@ -76,7 +76,7 @@ def test_a_model_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ("", "os:nothing", "'os:nothing' can't be imported"),
         ("", "os:PathLike", "not a subclass of ftray.chaos.checkers.models.Model"),
         ("\n{]", "Register", "history.jsonl: line 2, column 2 of the history: not JSON"),
-        ("ä\nü\xff".encode()[:-1].decode("latin-1"), "Register", "history.jsonl: line 2, column 2: the byte 0xC3"),
+        ("ä\nü\udcff", "Register", "history.jsonl: line 2 is not valid UTF-8 or UTF-16: save the file as UTF-8"),
         (text_of(GOOD).replace("result", "results"), "Register", "line 1, column 83 of the history: unknown field"),
         ("\n" + text_of(GOOD), "FifoQueue", "history.jsonl: line 2 of the history: ä: write('ß')"),
         (text_of(GOOD), "FifoQueue", "a queue does not know 'write'; it knows put, get"),
@@ -86,7 +86,7 @@ def test_a_model_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_what_is_wrong_is_said_with_its_place(tmp_path: Path, text: str | None, model: str, said: str) -> None:
     path = tmp_path / "history.jsonl"
     if text is not None:
-        path.write_text(text, encoding="latin-1", newline="")
+        path.write_text(text, encoding="utf-8", errors="surrogateescape", newline="")
     result = run(path, "--model", model)
     assert result.exit_code == 2 and said in " ".join(result.output.split()), result.output
     answer = json.loads(run(path, "--model", model, "--json").output)

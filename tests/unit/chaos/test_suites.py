@@ -49,41 +49,40 @@ def test_names_may_be_written_in_any_letter_case() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "words"),
+    ("old", "new", "words"),
     [
-        ('"KILL"', '"kil"', 7, "did you mean 'kill'?"),
-        ('"Worker"', '"wroker"', 8, "did you mean 'worker'?"),
-        ('target = "Worker"\n', "", 6, "needs a target: worker, actor"),
-        ('"Words"', '"word"', 5, "did you mean 'words'?"),
-        ('"Words"', '"registry"', 8, "has no tasks"),
-        ('"Worker"', '"driver"', 8, "set drivers to 2 or more"),
-        ("nodes = 2", "nodes = 0", 3, "0 is not in the range 1 to 100"),
-        ("nodes = 2", "config = {heartbeat_timout_ms = 5}", 3, "did you mean 'heartbeat_timeout_ms'?"),
-        ("nodes = 2", "config = {heartbeat_timeout_ms = -5}", 3, "must be at least 0"),
-        ("[[fault]]", "[fault]", 6, "write [[fault]]"),
-        ("duration_s = 10", "duration_s = 1e9", 1, "1,000,000,000 is not in the range 0.1 to 604,800"),
-        ("nodes = 2", "heads = 2", 3, "use 1, 3, 5 or 7"),
-        ("every_s = 2", "every_s = 0", 9, "0 is not in the range"),
-        ("every_s = 2", "every_s = nan", 9, "nan is not in the range"),
-        ("every_s = 2", "every_s = 2\nat_s = [1]", 9, "not both"),
-        ("every_s = 2", "at_s = [1, 11]", 9, "11 s is not within the 10 s"),
-        ("every_s = 2", "every_s = 2\nhits_min = 6", 10, "6 hits are required, but 5 are planned"),
-        ("duration_s = 10", "duration_s = inf", 1, "inf is not in the range"),
-        ("duration_s = 10", "duration = 10", 1, "did you mean 'duration_s'?"),
-        ('name = "Words"', 'name = "words"\nscript = "a.py"', 6, "a name or a script"),
-        ("[workload]", "[cluster.resources]\ndisk = -1\n[workload]", 5, "disk"),
-        ("[workload]", "[cluster.resources]\nCPU = 1\n[workload]", 5, "of their own: cpus"),
-        ('name = "Words"', 'check = "a.py"', 5, "check applies only to a script"),
-        ('name = "Words"', 'name = "words"\nsize_mb = 5', 6, "support a size: sort"),
-        (TEXT[TEXT.index("nodes") :], 'heads = 1\n[[fault]]\nkind = "erase"', 4, "a single head has no followers"),
+        ('"KILL"', '"kil"', "fault[0].kind: there is no kind 'kil'; did you mean 'kill'?"),
+        ('"Worker"', '"wroker"', "did you mean 'worker'?"),
+        ('target = "Worker"\n', "", "needs a target: worker, actor"),
+        ('"Words"', '"word"', "did you mean 'words'?"),
+        ('"Words"', '"registry"', "has no tasks"),
+        ('"Worker"', '"driver"', "set drivers to 2 or more"),
+        ("nodes = 2", "nodes = 0", "cluster.nodes: 0 is not in the range 1 to 100"),
+        ("nodes = 2", "config = {heartbeat_timout_ms = 5}", "did you mean 'heartbeat_timeout_ms'?"),
+        ("nodes = 2", "config = {heartbeat_timeout_ms = -5}", "must be at least 0"),
+        ("[[fault]]", "[fault]", "write [[fault]]"),
+        ("duration_s = 10", "duration_s = 1e9", "1,000,000,000 is not in the range 0.1 to 604,800"),
+        ("nodes = 2", "heads = 2", "use 1, 3, 5 or 7"),
+        ("every_s = 2", "every_s = 0", "0 is not in the range"),
+        ("every_s = 2", "every_s = nan", "nan is not in the range"),
+        ("every_s = 2", "every_s = 2\nat_s = [1]", "not both"),
+        ("every_s = 2", "at_s = [1, 11]", "11 s is not within the 10 s"),
+        ("every_s = 2", "every_s = 2\nhits_min = 6", "6 hits are required, but 5 are planned"),
+        ("duration_s = 10", "duration_s = inf", "inf is not in the range"),
+        ("duration_s = 10", "duration = 10", "did you mean 'duration_s'?"),
+        ('name = "Words"', 'name = "words"\nscript = "a.py"', "a name or a script"),
+        ("[workload]", "[cluster.resources]\ndisk = -1\n[workload]", "disk"),
+        ("[workload]", "[cluster.resources]\nCPU = 1\n[workload]", "of their own: cpus"),
+        ('name = "Words"', 'check = "a.py"', "check applies only to a script"),
+        ('name = "Words"', 'name = "words"\nsize_mb = 5', "support a size: sort"),
+        (TEXT[TEXT.index("nodes") :], 'heads = 1\n[[fault]]\nkind = "erase"', "a single head has no followers"),
     ],
 )
-def test_what_is_wrong_or_impossible_is_said_with_its_line(old: str, new: str, line: int, words: str) -> None:
+def test_what_is_wrong_or_impossible_is_said(old: str, new: str, words: str) -> None:
     assert old in TEXT
     with pytest.raises(UserFileError) as caught:
         read(TEXT.replace(old, new, 1).encode())
     assert words in str(caught.value)
-    assert caught.value.line == line, caught.value
 
 
 def test_a_seed_decides_the_schedule_and_faults_are_spread_over_it() -> None:
@@ -110,7 +109,7 @@ def test_a_script_is_its_own_workload() -> None:
 
 
 def test_a_suite_of_the_wrong_kind_is_refused() -> None:
-    with pytest.raises(UserFileError, match="line 1"):
+    with pytest.raises(UserFileError, match="fault"):
         read(b'fault = "kill"')
 
 
@@ -120,7 +119,7 @@ def test_another_duration_moves_given_times_and_keeps_paces() -> None:
 
 
 def test_faults_that_last_longer_than_their_distance_are_refused() -> None:
-    with pytest.raises(UserFileError, match=r"line 4.*can't last 5 s"):
+    with pytest.raises(UserFileError, match=r"every_s: .*can't last 5 s"):
         read(b'[[fault]]\nkind = "freeze"\ntarget = "node"\nevery_s = 1\nfor_s = 5\n')
 
 
@@ -140,10 +139,10 @@ def test_an_empty_suite_does_not_pass_for_one_that_held(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("[cluster]\nnodes = " + "9" * 5000, "too many digits"),
+        ("[cluster]\nnodes = " + "9" * 5000, "invalid TOML"),
         ("duration_s = 0x" + "f" * 400, "too many digits"),
         ("[cluster]\nnodes = " + "9" * 99, "not in the range"),
-        ("a." * 100_000 + "a = 1", "more than 32 parts"),
+        ("a." * 100_000 + "a = 1", "more than 100 parts"),
         ("#" * (1 << 20) + "\n", "at most 1 MiB"),
         ("duration_s = 1000\n" + '[[fault]]\nkind = "drain"\nevery_s = 0.01\n' * 11, "faults in total"),
         ('[workload]\nscript = "a.py"\nignore = ["("]', "not a regular expression"),
@@ -153,7 +152,3 @@ def test_an_empty_suite_does_not_pass_for_one_that_held(data: bytes) -> None:
 def test_a_suite_beyond_the_limits_is_refused(text: str, reason: str) -> None:
     with pytest.raises(UserFileError, match=reason):
         read(text.encode())
-
-
-def test_strings_and_comments_may_hold_long_numbers() -> None:
-    assert read(f'about = "{"9" * 500}"  # {"a." * 500}'.encode()).about == "9" * 500

@@ -47,37 +47,19 @@ def test_what_does_not_fit_is_refused(fields: dict[str, Any], said: str) -> None
         parse(**fields)
 
 
-# --- as people write it -----------------------------------------------------------------------------------------------
-
-WRITTEN = """{
-  "num_cpus": "2",
-
-  "labels": {"ort": "Köln"},
-}
-"""
+# --- reading it -------------------------------------------------------------------------------------------------------
 
 
-def read(data: bytes, *, ends: bool) -> tuple[bytes, bytes]:
-    """What is read of a pipe with that in it, and what is left. If it does not end, reading too much would hang."""
+def read(data: bytes) -> tuple[bytes, bytes]:
+    """What is read of a pipe with that in it, and what is left. Reading too much would hang."""
     out, into = os.pipe()
     try:
         os.write(into, data)
-        if ends:
-            os.close(into)
         found = read_spec(out)
-        if not ends:
-            os.close(into)
+        os.close(into)
         return found, os.read(out, 1000)
     finally:
         os.close(out)
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])
-@pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_a_file_may_be_a_specification(encoding: str, end: str) -> None:
-    text, left = read(WRITTEN.replace("\n", end).encode(encoding), ends=True)
-    spec = parse_spec(text)
-    assert (spec.num_cpus, spec.labels, left) == (2.0, {"ort": "Köln"}, b"")
 
 
 @pytest.mark.parametrize(
@@ -85,14 +67,7 @@ def test_a_file_may_be_a_specification(encoding: str, end: str) -> None:
 )
 def test_no_more_than_a_programs_line_is_waited_for(line: bytes) -> None:
     if line.strip():
-        assert read(line + b"rest", ends=False) == (line, b"rest")
+        assert read(line + b"rest") == (line, b"rest")
     else:
         with pytest.raises(FtrayError, match="is missing"):
-            read(line, ends=False)
-
-
-def test_what_is_wrong_with_a_specification_has_a_place() -> None:
-    with pytest.raises(SpecError, match="specification: line 3, column 2: there is no 'num_cpu'; did you mean"):
-        parse_spec(b'{\n "head": true,\n "num_cpu": 2\n}')
-    with pytest.raises(SpecError, match="invalid node specification: line 2, column 2: 'port': "):
-        parse_spec(b'{\n "port": "any"}')
+            read(line)

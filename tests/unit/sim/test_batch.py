@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -143,14 +142,13 @@ FAULT = Fault(7, 123.45678901234567, "kill", LEADER, 1, 1 / 3, 0.1, True)
 
 
 def text_of(**changes: object) -> str:
-    """A schedule with a fault that is changed, and a mark where the last change is."""
+    """A schedule with a fault that is changed."""
     fault = {**json.loads(schedules.encode((FAULT,)))["faults"][0], **changes}
-    changed = f'"{next(reversed(changes), None)}":'
-    return json.dumps({"version": 1, "faults": [fault]}).replace(changed, f">{changed}")
+    return json.dumps({"version": 1, "faults": [fault]})
 
 
 ONE = text_of().partition("[")[2].removesuffix("]}")
-MANY = '{"version": 1, "faults": [' + 10_000 * f"{ONE}, " + f">{ONE}]}}"
+MANY = '{"version": 1, "faults": [' + 10_000 * f"{ONE}, " + f"{ONE}]}}"
 
 
 def test_a_schedule_is_read_as_it_was_written(tmp_path: Path) -> None:
@@ -180,23 +178,23 @@ def test_the_schedule_in_the_documentation_is_one(tmp_path: Path) -> None:
     ("text", "complaint"),
     [
         (None, "can't be read: No such file"),
-        ("", "the file is empty"),
-        ("[" * 100_000, "lists and objects are nested too deeply"),
+        ("", "invalid JSON"),
+        ("[" * 100_000, "nested too deeply"),
         ("\xff\x00", "invalid JSON"),
-        ('>{"version": 1}', "faults"),
-        ('{>"version": 2, "faults": []}', "the schedule has version 2; this ftray knows version 1"),
-        ('{"version": 1,\n >"fault": []}', "there is no 'fault'; did you mean 'faults'? Choose from version, faults"),
+        ('{"version": 1}', "faults"),
+        ('{"version": 2, "faults": []}', "the schedule has version 2; this ftray knows version 1"),
+        ('{"version": 1,\n "fault": []}', "there is no 'fault'; did you mean 'faults'? Choose from version, faults"),
         (text_of(duration=3), "there is no 'duration'; did you mean 'duration_ms'? Choose from number, at_ms"),
-        (text_of(at_ms="soon"), "'at_ms': "),
+        (text_of(at_ms="soon"), "faults[0].at_ms"),
         (text_of(kind="quake"), "there is no fault 'quake'. Choose from kill, power"),
         (text_of(kind="Kil"), "there is no fault 'kil'; did you mean 'kill'?"),
         (text_of(at_ms=6000.0), "at_ms is 6000: faults happen from 0 to 6000 ms (--seconds)"),
         (text_of(at_ms=-1.0), "at_ms is -1"),
-        (text_of(at_ms=float("nan")), "NaN is not a valid JSON number"),
+        (text_of(at_ms=float("nan")), "NaN is not a number"),
         (text_of(at_ms="nan"), "at_ms is nan"),
         (text_of(duration_ms=0.0), "duration_ms is 0"),
         (text_of(duration_ms=1e300), "duration_ms is 1e+300"),
-        (text_of(amount=1.5), "amount is 1.5"),
+        (text_of(amount=1.5), "faults[0].amount: amount is 1.5"),
         (text_of(target=3), "target is 3: there are 3 heads, from 0, and -1 is the leader"),
         (text_of(target=2**70), "target"),
         (text_of(other=-1), "other is -1"),
@@ -207,26 +205,21 @@ def test_the_schedule_in_the_documentation_is_one(tmp_path: Path) -> None:
     ],
 )
 def test_a_file_that_is_no_schedule_is_named_and_refused(text: str | None, complaint: str, tmp_path: Path) -> None:
-    """`>` marks the place; where a fault is changed, it is the field."""
     path = tmp_path / "bad.json"
     if text is not None:
-        path.write_bytes(text.replace(">", "").encode("latin-1"))
+        path.write_bytes(text.encode("latin-1"))
     result = CliRunner().invoke(command, ["run", "--seed", "1", "--schedule", str(path)])
     assert result.exit_code == 2
     assert complaint in result.output and str(path) in result.output
-    place = re.search(r", line (\d+), column (\d+): ", result.output)
-    if text is not None and ">" in text:
-        before = text.partition(">")[0]
-        assert place and (int(place[1]), int(place[2])) == (before.count("\n") + 1, len(before.rpartition("\n")[2]) + 1)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_a_schedule_may_be_saved_by_any_editor(encoding: str, tmp_path: Path) -> None:
-    """And numbers be written as other programs do, names in capitals, and a comma stand before a bracket."""
+    """Numbers may be written as other programs do, and names in capitals."""
     text = """{"version": 1.0, "replay": "für später", "faults": [
       {"number": "7", "at_ms": 123.5, "kind": "KILL", "target": -1.0, "other": 1, "duration_ms": "2e1", "amount": 0,
-       "flag": "true",},
-    ],}"""
+       "flag": "true"}
+    ]}"""
     path = tmp_path / "saved.json"
     path.write_bytes(text.replace("\n", "\r\n").encode(encoding))
     assert schedules.read(path) == (Fault(7, 123.5, "kill", LEADER, 1, 20.0, 0.0, True),)

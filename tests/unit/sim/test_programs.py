@@ -190,44 +190,42 @@ def test_drawn_and_shrunk_scenarios_are_read_as_they_were_written() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "complaint"),
     [
-        ('"version":1', '>"version":2,"new":0', "the scenario has version 2; this ftray reads version 1"),
-        ('"seed":3', '>"seed":-3', "must not be negative"),
-        ('"heads":1', '>"heads":10', "'heads': Expected `int` <= 9"),
-        ('"settings":{}', '"settings":{>"heartbeat_timeout":1}', "did you mean 'heartbeat_timeout_ms'?"),
-        ('"settings":{}', '"settings":{>"heartbeat_timeout_ms":-1}', "heartbeat_timeout_ms"),
-        ('"kind":"partial_writes"', '>"kind":"quake"', "'kind': Invalid enum value 'quake'"),
-        ('"kind":"partial_writes"', '>"kind":"erase_journal"', "the simulator has no fault 'erase_journal'"),
-        ('"duration_ms":50.0', '>"duration":50', "there is no 'duration'; did you mean 'duration_ms'?"),
-        ('"duration_ms":50.0', '"after":"send",>"message":"RolCall"', "did you mean 'RollCall'"),
-        ('"duration_ms":50.0', '>"count":2', "this needs 'send' or 'receive' as 'after'"),
-        ('"duration_ms":50.0', '>"permanent":true', "only these kinds can be permanent: kill_node"),
-        ('"kind":"partial_writes"', '>"kind":"memory_full"', "needs 'memory_monitor_period_ms'"),
-        ('"id":1', '"id":1,>"concurrency_group":"one"', "needs an 'actor' whose 'style' is not 'plain'"),
-        ('"nodes":1', '>"nodes":21', "'nodes' is 21: it must be from 1 to 20"),
-        ('"remote":"remote"', '>"remote":"a\\"b"', "'remote' must be empty, or a lower-case letter"),
-        ('"do":"put"', '>"do":"putt"', "'do': Invalid value 'putt'"),
-        ('"id":0', '"id":0,>"sise":20', "there is no 'sise'; did you mean 'size'?"),
-        ('"id":0', '"id":0,>"size":1000000000000', "'size' is 1000000000000: it must be from 16 to "),
-        ('"id":1', '"id":1,>"sizes":[]', "'sizes' is empty"),
-        ('"id":1', '"id":1,>"kind":"caller"', "a 'caller' needs the 'handle' of an actor"),
-        ('"id":2', '>"id":1', "'id' is 1: ids grow, and the next free one is 2"),
-        ('"id":2', '"id":2,"where":{>"place":"group"}', "the place 'group' needs a 'group'"),
-        ('"id":3', '"id":3,>"strategy":"PAK"', "there is no strategy 'PAK'"),
-        ('"ref":"r0"', '>"ref":"r9"', "the program is invalid: step 1 uses 'r9', which no earlier step defines"),
-        ('"refs":["r1"]', '>"refs":["r0"]', "step 6 uses 'r0', which no earlier step defines, or which was dropped"),
-        ('"refs":["r1"]', '>"refs":["a2"]', "'a2' is an actor; this must be a reference or a generator"),
-        ('"do":"drop","id":5,"target"', '"do":"open","id":5,>"target"', "'r0' is not a box"),
+        ('"version":1', '"version":2,"new":0', "the scenario has version 2; this ftray reads version 1"),
+        ('"seed":3', '"seed":-3', "must not be negative"),
+        ('"heads":1', '"heads":10', "layout.heads"),
+        ('"settings":{}', '"settings":{"heartbeat_timeout":1}', "did you mean 'heartbeat_timeout_ms'?"),
+        ('"settings":{}', '"settings":{"heartbeat_timeout_ms":-1}', "heartbeat_timeout_ms"),
+        ('"kind":"partial_writes"', '"kind":"quake"', "faults[0].kind"),
+        ('"kind":"partial_writes"', '"kind":"erase_journal"', "the simulator has no fault 'erase_journal'"),
+        ('"duration_ms":50.0', '"duration":50', "there is no 'duration'; did you mean 'duration_ms'?"),
+        ('"duration_ms":50.0', '"after":"send","message":"RolCall"', "did you mean 'RollCall'"),
+        ('"duration_ms":50.0', '"count":2', "this needs 'send' or 'receive' as 'after'"),
+        ('"duration_ms":50.0', '"permanent":true', "only these kinds can be permanent: kill_node"),
+        ('"kind":"partial_writes"', '"kind":"memory_full"', "needs 'memory_monitor_period_ms'"),
+        ('"id":1', '"id":1,"concurrency_group":"one"', "needs an 'actor' whose 'style' is not 'plain'"),
+        ('"nodes":1', '"nodes":21', "'nodes' is 21: it must be from 1 to 20"),
+        ('"remote":"remote"', '"remote":"a\\"b"', "'remote' must be empty, or a lower-case letter"),
+        ('"do":"put"', '"do":"putt"', "program.steps[0].do"),
+        ('"id":0', '"id":0,"sise":20', "there is no 'sise'; did you mean 'size'?"),
+        ('"id":0', '"id":0,"size":1000000000000', "'size' is 1000000000000: it must be from 16 to "),
+        ('"id":1', '"id":1,"sizes":[]', "program.steps[1].sizes: the program is invalid: 'sizes'"),
+        ('"id":1', '"id":1,"kind":"caller"', "a 'caller' needs the 'handle' of an actor"),
+        ('"id":2', '"id":1', "'id' is 1: ids grow, and the next free one is 2"),
+        ('"id":2', '"id":2,"where":{"place":"group"}', "the place 'group' needs a 'group'"),
+        ('"id":3', '"id":3,"strategy":"PAK"', "there is no strategy 'PAK'"),
+        ('"ref":"r0"', '"ref":"r9"', "the program is invalid: step 1 uses 'r9', which no earlier step defines"),
+        ('"refs":["r1"]', '"refs":["r0"]', "step 6 uses 'r0', which no earlier step defines, or which was dropped"),
+        ('"refs":["r1"]', '"refs":["a2"]', "'a2' is an actor; this must be a reference or a generator"),
+        ('"do":"drop","id":5,"target"', '"do":"open","id":5,"target"', "'r0' is not a box"),
     ],
 )
 def test_a_mistake_in_a_scenario_is_named_with_its_place(old: str, new: str, complaint: str, tmp_path: Path) -> None:
-    """`>` marks the place."""
     text = json.dumps(json.loads(scenario_files.encode(SCENARIO)), separators=(",", ":"))
     assert text.count(old) == 1
-    text = "\n" + text.replace(old, new)
     path = tmp_path / "wrong.json"
-    path.write_text(text.replace(">", ""))
+    path.write_text(text.replace(old, new))
     code, output = invoke("--scenario", path)
-    assert code == 2 and f"{path}, line 2, column {text.index('>')}: " in output and complaint in output
+    assert code == 2 and f"{path}: " in output and complaint in output
 
 
 @pytest.mark.parametrize(

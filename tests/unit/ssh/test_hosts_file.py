@@ -36,7 +36,7 @@ def test_three_hosts_have_three_heads_by_default(hosts: str, head: str, count: i
 
 @pytest.mark.parametrize("host", ["-v", "a b", "a;b", "$(a)", "a`b`", "a\n", "..", "ada@..", "a/b", "-l@a", "a@-b", ""])
 def test_a_name_that_ssh_or_a_shell_would_interpret_is_refused(host: str) -> None:
-    with pytest.raises(UserFileError, match=r"line 2, .*ssh\.hosts\.1"):
+    with pytest.raises(UserFileError, match=r"ssh\.hosts\[1\]"):
         parse(f"hosts = {json.dumps(['a', host])}")
 
 
@@ -51,7 +51,7 @@ def test_a_name_that_ssh_or_a_shell_would_interpret_is_refused(host: str) -> Non
         ("hosts = ['a']\nuser = 'ada'", "USER@NAME"),
         ("hosts = [{ host = 'a', adress = 'b' }]", "did you mean 'address'"),
         ("hosts = [{ host = 'a', address = 'b:1' }]", "node_port"),
-        ("hosts = ['a']\ndirectory = 'a:b'", "line 3, .*colons"),
+        ("hosts = ['a']\ndirectory = 'a:b'", "ssh.directory: .*colons"),
         ("hosts = ['a']\nenv = { 'A;B' = '1' }", "cannot set 'A;B'"),
         ("hosts = ['a']\npackages = ['numpy==2']", "only a name"),
         ("hosts = ['a']\n[head]\ncount = 3", "3 heads need 3 hosts"),

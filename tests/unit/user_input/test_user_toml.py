@@ -35,43 +35,32 @@ size = 1
   [[ row ]]
 "name" = "two"
 more.x = 3
-[row.more]
 """
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 def test_files_are_read_as_editors_save_them(encoding: str, ending: str) -> None:
-    text = TEXT.removesuffix("[row.more]\n").replace("\n", ending)
+    text = TEXT.replace("\n", ending)
     read = TomlDocument(text.encode(encoding)).read_as(File)
     assert [row.name for row in read.row] == ["one", "two"]
     assert read.inner == {"a": 1, "b": 2.5} and read.row[1].more == {"x": 3}
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line", "column", "words"),
+    ("old", "new", "reason"),
     [
-        ("size = 1", "size = x", 7, 8, 'TOML strings need quotes: "x"'),
-        ("size = 1", "size = 1,5", 7, 9, "a decimal point"),
-        ("size = 1", "size = True", 7, 8, "write true instead of True"),
-        ("size = 1", "size = 1 2", 7, 10, "invalid TOML"),
-        ('"one"', "\u201cone\u201d", 6, 8, "not \u201c"),
-        ("size = 1", 'size = "x"', 7, 1, "'size'"),
-        ("size = 1", "sice = 1", 7, 1, "did you mean 'size'?"),
-        ("\ntitle =", "\ntitel =", 2, 1, "did you mean 'title'?"),
-        ("more.x = 3", 'more.x = "3 = 4"', 11, 1, "int"),
-        ("b = 2.5", "b = true", 3, 2, "float"),
-        ('"name" = "two"\n', "", 9, 3, "name"),
-        ("more.x = 3", "more.x = ", 11, 10, "invalid TOML"),
+        ("size = 1", "size = x", "invalid TOML: .*line 7"),
+        ("size = 1", 'size = "x"', r"row\[0\].size"),
+        ("size = 1", "sice = 1", r"row\[0\]: there is no 'sice'; did you mean 'size'"),
+        ("size = 1", "size = 0x" + "f" * 300, r"row\[0\].size: this number has too many digits"),
+        ("more.x", "more" + ".x" * 200_000, "more than 100 parts"),
     ],
+    ids=lambda value: value[:40],
 )
-def test_what_is_wrong_has_its_line_and_column(old: str, new: str, line: int, column: int, words: str) -> None:
-    text = TEXT.removesuffix("[row.more]\n")
-    assert old in text
-    with pytest.raises(UserFileError) as caught:
-        TomlDocument(text.replace(old, new, 1).encode()).read_as(File)
-    assert (caught.value.line, caught.value.column) == (line, column), caught.value
-    assert words in str(caught.value)
+def test_a_mistake_is_named_with_its_line_or_key(old: str, new: str, reason: str) -> None:
+    with pytest.raises(UserFileError, match=reason):
+        TomlDocument(TEXT.replace(old, new, 1).encode()).read_as(File)
 
 
 @pytest.mark.parametrize("data", [b"", b"\n\n", b"\xef\xbb\xbf"])

@@ -100,7 +100,7 @@ class TestCommands:
 
 
 class TestFolders:
-    @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+    @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
     def test_files_work_as_editors_save_them(self, encoding: str, copy: Path) -> None:
         for path in copy.iterdir():
             path.write_text(f"{path.read_text()}für den Cluster", encoding, newline="\r\n")
