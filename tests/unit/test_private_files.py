@@ -46,7 +46,8 @@ def test_checkpoints_are_private_unless_their_folder_is_shared(
     tmp_path: Path, parent: int, folder: int, file: int
 ) -> None:
     tmp_path.chmod(parent)
-    assert mode(write_checkpoint(tmp_path)) == mode(write_checkpoint(tmp_path / "new" / "run")) == file
+    assert mode(write_checkpoint(tmp_path)) == file
+    assert mode(write_checkpoint(tmp_path / "new" / "run")) == file & 0o660
     assert mode(tmp_path / "new" / "run") == folder
     assert mode(tmp_path) == parent & 0o777
 

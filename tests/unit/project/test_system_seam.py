@@ -45,7 +45,6 @@ NOT_SIMULATED = {
     "pruning of checkpoints": ("checkpoints/pruning.py", "checkpoints/run_recorder.py"),
     "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_log_files.py"),
     "TLS": ("wire/tls_setting.py", "wire/tls_folder.py"),
-    "the modes of files": ("private_files.py",),
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py",),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),
@@ -83,6 +82,7 @@ ALLOWED = {
     "raylet/workers/fork_server.py": {"os.sched_getaffinity"},  # only for imports, which a simulation does not make
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
     "api/startup/init_types.py": {"os.path.abspath"},  # for a real node process
+    "api/timeline.py": {"open"},  # the user's own file
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
     "durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
     "api/display/output.py": {"os.get_terminal_size"},  # only for a real terminal
