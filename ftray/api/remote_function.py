@@ -29,7 +29,7 @@ from ftray.exceptions import SerializationError, UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
-from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions
+from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.worker.core import Core, core_or_none, process
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
@@ -211,9 +211,10 @@ class RemoteFunction(Runs[F]):
             self._ftray_bind(core)
         elif self._watch is not None and not self._watch.is_current():
             self._ftray_follow(core)
-        context = current_task.get() or core.runtime.root_context
-        place = context.place or core.runtime.actor_place
-        if len(place) > GROUP_ID_BYTES and not is_placed(self._options):
+        runtime = core.runtime
+        context = current_task.get() or runtime.root_context
+        place = context.place or runtime.actor_place
+        if place and len(place) > GROUP_ID_BYTES and not is_placed(self._options):
             inside = self._by_placement_group.get(place) or self._by_placement_group.setdefault(
                 place, self.options(**captured(place, self._options))
             )
@@ -222,11 +223,17 @@ class RemoteFunction(Runs[F]):
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
         options = self._task_options.for_repeated_parent if context.is_repeated else self._task_options
+        try:
+            has_moved = system.getcwd() != runtime.directory
+        except OSError:  # It was deleted.
+            has_moved = False
+        if has_moved:
+            options = in_directory(options, runtime.directory_for_call())
         if options.copies > 1:
             check_nodes(core, options.copies, self._what)
         submit = None
         if self._checkpointing is not None:
-            context, args, submit = self._checkpointing.prepare(context, args, kwargs)
+            context, args, submit = self._checkpointing.prepare(context, args, kwargs, options.directory)
         info, version = self._ftray_info, self._version
         if version is not None:
             kwargs = version.attach(kwargs)
@@ -255,7 +262,7 @@ class RemoteFunction(Runs[F]):
         )
         if count != 1:
             task.slices = self._slices
-        if core.runtime.outbox is not None and (earlier := core.runtime.outbox.results_of_earlier_run(task, data)):
+        if runtime.outbox is not None and (earlier := runtime.outbox.results_of_earlier_run(task, data)):
             return earlier
         first_id = task_id + INDEX0
         if submit is None:

@@ -18,10 +18,12 @@ from collections.abc import Callable, Iterable
 from types import FunctionType, MethodType
 from typing import Any
 
+from ftray import system
 from ftray.serialization.by_value import arrivals_of
 from ftray.serialization.codec import deserialize
 from ftray.worker.core import get_core
 from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.state import current_directory
 from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
 
 FUNCTIONS_MAX = 512
@@ -51,6 +53,8 @@ class _InitializedClass:
 
 _classes: dict[bytes, list[_InitializedClass]] = {}
 """The classes that each initializer in `_initialized` uses."""
+_directories: dict[bytes, str] = {}
+"""The directory that each initializer has entered, if any. The worker leaves it before each task."""
 
 
 class InitializerFailed(Exception):
@@ -132,14 +136,21 @@ def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
         try:
             function, args = deserialize(initializer)
             before = {cls: dict(vars(cls)) for cls in _classes_of(function)}
+            directory = current_directory()
             run_separately("initializer", _prepared(key, function), *args)
+            if current_directory() not in (directory, ""):
+                _directories[key] = current_directory()
             _classes[key] = [_InitializedClass(*each) for each in before.items()]
             done = function
         except (Exception, SystemExit) as error:
             done = error
         _initialized[key] = done
         if len(_initialized) > EXECUTORS_MAX:
-            _classes.pop(_initialized.popitem(last=False)[0], None)
+            oldest = _initialized.popitem(last=False)[0]
+            _classes.pop(oldest, None)
+            _directories.pop(oldest, None)
+    elif key in _directories:
+        system.chdir(_directories[key])
     if isinstance(done, BaseException):
         raise InitializerFailed("the executor's initializer failed in this worker") from done
     return done

@@ -3,7 +3,7 @@
 Role: pure data. The messages are a part of the union in `messages.py`, which re-exports the common ones.
 """
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 from msgspec import Struct
@@ -63,6 +63,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     """Whether the values of different attempts may be combined although they differ."""
     has_repeated_parent: bool = False
     """Whether the submitter has `TaskContext.is_repeated`. No option sets this."""
+    directory: str = ""
+    """The submitter's current directory, as in `PushTask.directory`. No option sets this."""
 
     @cached_property
     def for_repeated_parent(self) -> "TaskOptions":
@@ -74,7 +76,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
         common = (self.name, self.ahead_max, self.max_calls, self.place)
         timed = self.timeout_s > 0
         resources = None
-        rare = (timed, resources, NO_SLICES, self.has_repeated_parent)
+        rare = (timed, resources, NO_SLICES, self.has_repeated_parent, self.directory)
         if any(rare):
             return (*common, *rare)
         return common if any(common) else ()
@@ -83,6 +85,11 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     def push_type(self) -> "type[UntimedPush]":
         """The shortest encoding of a `PushTask` that has all of `push_fields`."""
         return PushTask if len(self.push_fields) > _COMMON_PUSH_FIELDS else UntimedPush
+
+
+@lru_cache(maxsize=256)
+def in_directory(options: TaskOptions, directory: str) -> TaskOptions:
+    return replace(options, directory=directory)
 
 
 class UntimedPush(Message, tag=2):
@@ -115,6 +122,8 @@ class PushTask(UntimedPush, tag=2):
     """What the task has asked for, if its lease has more (`tasks/siblings.py`)."""
     slices: int = NO_SLICES
     has_repeated_parent: bool = False
+    directory: str = ""
+    """The encoded directory in which the task was submitted; empty for the worker's home."""
 
 
 class TaskClock(Message, tag=214):

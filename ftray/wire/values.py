@@ -106,3 +106,5 @@ class ActorCreation(msgspec.Struct, array_like=True):
     """Unused. It keeps the place of the next field in stored actors."""
     max_idempotency_keys: int = 0
     """0 selects the default."""
+    directory: str = ""
+    """The field of this name in `PushTask`."""

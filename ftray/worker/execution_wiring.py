@@ -29,6 +29,7 @@ from ftray.worker.execution.attempt_reports import AttemptReports
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.deferred_calls import DeferredCalls
+from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.executor import Executor
 from ftray.worker.execution.functions import FunctionCache
@@ -172,8 +173,19 @@ class Execution:
             lambda: ownership_transfer().hand_over(receiver.callers, owned.leaves_pins()),
             report,
         )
+        directory = WorkerDirectory(runtime)
         self.runner = runner = TaskRunner(
-            runtime, state, functions, arguments, results, replies, output, shutdown.install, clock, libraries
+            runtime,
+            state,
+            functions,
+            arguments,
+            results,
+            replies,
+            output,
+            shutdown.install,
+            clock,
+            libraries,
+            directory,
         )
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
         cancels = CancelHandler(
@@ -190,7 +202,7 @@ class Execution:
             canceller,
             deferred,
         )
-        setup = JobSetup(runtime, raylet, functions, output, libraries, receiver.post, start_tracing)
+        setup = JobSetup(runtime, raylet, functions, output, libraries, directory, receiver.post, start_tracing)
         host = ActorHost(
             runtime,
             state,
@@ -214,6 +226,7 @@ class Execution:
             objects,
             raylet,
             libraries,
+            directory,
             start_durable,
             peers,
             scoreboard,

@@ -51,7 +51,7 @@ class Leaf:
         self.value = value
         self.resizes = resizes
         self.part: Any = None
-        """Its pickle, if it is large (`versions.py`)."""
+        """The value's pickle, if that is large (`versions.py`)."""
         self._kind = _container_type(value)
         self._size = self._kind.__len__(value) if self._kind else 0
         self.sample = self._sample()
@@ -346,7 +346,7 @@ def _wrapped_by(value: Any) -> list[Any] | None:
 
 class _Notebook:
     watches: WeakSet[Watch] | None = None
-    """Those of the running cell; None outside a notebook."""
+    """The watches of the running cell; None outside a notebook."""
 
 
 _notebook = system.process_local(_Notebook)

@@ -44,10 +44,8 @@ _CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME", "MPLCONFIGDIR", "
 class Roots:
     """The folders with which a job's files move: its working directory, and those from which it imports its modules."""
 
-    def __init__(self) -> None:
-        self.working_dir = b"/"
-        with suppress(OSError):
-            self.working_dir = os.getcwdb()
+    def __init__(self, working_dir: str) -> None:
+        self.working_dir = os.fsencode(working_dir or "/")
         imported = [x for x in sys.path if isinstance(x, str) and os.path.isabs(x) and not packages.in_site_packages(x)]
         folders = dict.fromkeys([self.working_dir, *map(os.fsencode, imported)])
         self.folders = [folder for folder in folders if folder != b"/" and not folder.startswith(_STANDARD)]

@@ -24,6 +24,7 @@ from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.marking import needs_marks, with_marks
 from ftray.worker.actor_host.modes import SerialMode, ThreadMode
 from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.printing import OutputCapture, actor_display_name
@@ -56,6 +57,7 @@ class ActorStartup:
         objects: ObjectAccess,
         raylet: RayletClient,
         libraries: LibraryWatch,
+        directory: WorkerDirectory,
         start_durable: Callable[[ActorCreation, LoadArguments], ActorMode],
         peers: Peers,
         scoreboard: Scoreboard | None,
@@ -72,6 +74,7 @@ class ActorStartup:
         self._objects = objects
         self._raylet = raylet
         self._libraries = libraries
+        self._directory = directory
 
     def create_actor(self, message: CreateActor, payload: bytes) -> None:
         """Runs the constructor and reports. The worker exits if it raises."""
@@ -89,6 +92,7 @@ class ActorStartup:
         state.creation = spec
         if not message.has_scoreboard:
             self._scoreboard = None
+        self._directory.enter(spec.directory)
         self._output.set_actor(spec.class_name)
         self._libraries.on_actor_starting(message.may_wait)
         self._host.detached = self._runtime.detached = not message.owner

@@ -40,6 +40,7 @@ from ftray.runtime_env import (
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
+from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.gpus import set_visible_gpus
 from ftray.worker.execution.libraries import LibraryWatch
@@ -63,6 +64,7 @@ class JobSetup:
         functions: FunctionCache,
         output: OutputCapture,
         libraries: LibraryWatch,
+        directory: WorkerDirectory,
         post: Callable[[WorkerAssigned], None],
         start_tracing: Callable[[], None],
     ) -> None:
@@ -71,6 +73,7 @@ class JobSetup:
         self._functions = functions
         self._output = output
         self._libraries = libraries
+        self._directory = directory
         self._post = post
         self._start_tracing = start_tracing
         self.assigned = Answer()
@@ -96,6 +99,7 @@ class JobSetup:
         if message.environment:
             self._post(message)
         elif self.assigned.message is None:
+            self._directory.set_home(message.cwd)
             self.assigned.give(message)
 
     def apply_environment(self, message: WorkerAssigned) -> None:
@@ -127,6 +131,7 @@ class JobSetup:
             runtime.process_releases()
             self._raylet.send(EnvironmentReady(error))
             if not error and self.assigned.message is None:
+                self._directory.set_home(message.cwd)
                 self.assigned.give(message)
             runtime.flush()
 

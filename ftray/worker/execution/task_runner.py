@@ -16,6 +16,7 @@ from ftray.wire.messages import PushTask, TasksReturned
 from ftray.wire.reactor import Link
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
+from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.printing import OutputCapture
@@ -43,6 +44,7 @@ class TaskRunner:
         before_user_code: Callable[[], None],
         clock: AttemptClock,
         libraries: LibraryWatch,
+        directory: WorkerDirectory,
     ) -> None:
         self._runtime = runtime
         self._state = state
@@ -53,6 +55,7 @@ class TaskRunner:
         self._replies = replies
         self._output = output
         self._clock = clock
+        self._directory = directory
         self._libraries = libraries if libraries.is_preloaded else None
         self._before_user_code = before_user_code
         self._calls: dict[bytes, int] = {}
@@ -108,6 +111,7 @@ class TaskRunner:
         kwargs: Any = None
         result: Any = None
         try:
+            self._directory.enter(message.directory)
             function = self._functions.loaded.get(message.function_id)
             if message.timed and (function is None or message.deps or message.args_bytes):
                 self._clock.hold(link, task_id)

@@ -33,7 +33,7 @@ from ftray.wire.paths import encode_path, received
 from ftray.wire.peer_messages import PeerHello, PeerQuery
 from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.state import Runtime, current_directory
 from ftray.worker.runtime.waiting import Answer, block
 
 ANSWER_S = 5.0
@@ -71,7 +71,9 @@ def present() -> tuple[str, ...]:
     if _state.of_client is not None:
         return _state.of_client
     entries = system.import_path()
-    paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
+    paths = [
+        os.fspath(path) if path else current_directory() for path in entries if isinstance(path, str | os.PathLike)
+    ]
     return tuple(encode_path(path) for path in paths if path and not INSTALLED_FOLDER.search(path))
 
 
@@ -84,16 +86,9 @@ def installed_paths(has_own_python: bool) -> list[str]:
     return paths[: ends[-1]] if ends and INSTALLED_FOLDER.search(sys.prefix) else []
 
 
-def _cwd() -> str:
-    try:
-        return system.getcwd()
-    except FileNotFoundError:  # it has been removed
-        return ""
-
-
 def current_folder() -> str:
     """The working directory in sendable form; empty if it has been removed."""
-    return encode_path(_cwd())
+    return encode_path(current_directory())
 
 
 def stand_for(client: tuple[str, ...]) -> None:

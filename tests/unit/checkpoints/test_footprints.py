@@ -26,7 +26,7 @@ def in_folder(tmp_path, monkeypatch):
 
 
 def task_with(*arguments):
-    files = TaskFiles(Roots(), time.time())
+    files = TaskFiles(Roots(os.getcwd()), time.time())
     files.add_arguments(paths_in(arguments))
     return files
 
@@ -37,7 +37,7 @@ def access(name, use=Use.READ):
 
 def why_stale(footprint):
     files = records.decode(records.encode(footprint)).files
-    return records.why_stale(files, {file: contents.status_of(file, Roots()) for file in files})
+    return records.why_stale(files, {file: contents.status_of(file, Roots(os.getcwd())) for file in files})
 
 
 def test_an_edit_within_one_tick_of_the_clock_is_noticed(monkeypatch):
