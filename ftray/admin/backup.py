@@ -7,6 +7,7 @@ through the leader, so all heads agree.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Container
 from typing import Any
 
 from ftray.admin.actor_states import READERS_MAX, read_actor_states, restart, write_actor_state
@@ -33,12 +34,12 @@ POLL_S = 0.02
 RUN_AGAIN = "The restore is incomplete: run it again to finish it"
 
 
-def read_state(connection: ClusterConnection) -> tuple[bytes, GcsState]:
-    """A consistent snapshot that includes every acknowledged write, and the state in it. Raises FtrayError."""
+def read_state(connection: ClusterConnection) -> GcsState:
+    """A consistent copy of the state that includes every acknowledged write. Raises FtrayError."""
     for _ in range(ATTEMPTS):
         if (snapshot := _read_snapshot(connection)) is not None:
             try:
-                return snapshot, GcsState.restore(snapshot, None)
+                return GcsState.restore(snapshot, None)
             except SnapshotCorruptError:
                 continue  # A resent read has captured the state again.
     raise BackupError("the leader kept changing while its state was read: try again when the heads are stable")
@@ -56,15 +57,26 @@ def _read_snapshot(connection: ClusterConnection) -> bytes | None:
     return None
 
 
-def back_up(connection: ClusterConnection, path: str, release: str) -> dict[str, Any]:
-    """Writes a backup, and describes it. Raises FtrayError."""
-    snapshot, state = read_state(connection)
-    # With the record of an unfinished rotation, the holder of the old token could learn the new one.
-    if state.apply(b"", 0, KvDelete(TOKEN_STEPS, b"", prefix=True)).value:
-        snapshot = state.snapshot()
+def without_tokens(state: GcsState) -> bytes:
+    """A snapshot for a backup. With the record of an unfinished rotation, the old token would reveal the new one."""
+    state.apply(b"", 0, KvDelete(TOKEN_STEPS, b"", prefix=True))
+    return state.snapshot()
+
+
+def states_to_back_up(store: Store) -> list[bytes]:
+    """The ids of the live detached actors that have saved a state."""
+    durable = actors_with_state(store)
+    live = (actor for actor in store.actors.values() if actor.state is not ActorState.DEAD)
+    return [actor.actor_id for actor in live if actor.detached and actor.actor_id in durable]
+
+
+def back_up(connection: ClusterConnection, path: str, release: str, needed: Container[bytes] = ()) -> dict[str, Any]:
+    """Writes a backup, and describes it. Raises FtrayError, also if the state of a `needed` actor cannot be read."""
+    state = read_state(connection)
+    snapshot = without_tokens(state)
     store = state.store
     taken_s = time.time()
-    states, warnings = _read_actor_states(connection, store, path)
+    states, warnings = _read_actor_states(connection, store, path, needed)
     backup = Backup(taken_s, release, snapshot, states)
     return {
         "file": path,
@@ -80,13 +92,11 @@ def back_up(connection: ClusterConnection, path: str, release: str) -> dict[str,
 
 
 def _read_actor_states(
-    connection: ClusterConnection, store: Store, path: str
+    connection: ClusterConnection, store: Store, path: str, needed: Container[bytes]
 ) -> tuple[dict[bytes, list[bytes]], list[str]]:
     """The states of the detached durable actors, and warnings. One that cannot be read prevents the backup only if
-    the file that would be replaced has it."""
-    durable = actors_with_state(store)
-    live = (actor for actor in store.actors.values() if actor.state is not ActorState.DEAD)
-    wanted = [actor.actor_id for actor in live if actor.detached and actor.actor_id in durable]
+    it is needed, or if the file that would be replaced has it."""
+    wanted = states_to_back_up(store)
     for _ in range(CUT_ATTEMPTS):
         read = read_actor_states(connection, wanted)
         if read.simultaneous or len(wanted) > READERS_MAX:
@@ -98,6 +108,8 @@ def _read_actor_states(
     for actor in missing:
         why = read.errors.get(actor.actor_id, "it has no saved state")
         warnings.append(f"the state of the durable actor {actor.name or actor.class_name!r} is not backed up: {why}")
+        if actor.actor_id in needed and actor.actor_id in read.errors:
+            raise BackupError(f"{warnings[-1]}. Try again, or give that state up with `ftray kill-actor`")
         if actor.actor_id in former:
             raise BackupError(f"{warnings[-1]}. {path} has it, and is not replaced: choose another name")
     if not read.simultaneous:
@@ -115,13 +127,23 @@ def _states_in(path: str) -> set[bytes]:
         return set()
 
 
-def restore(connection: ClusterConnection, path: str, dry_run: bool = False) -> dict[str, Any]:
-    """Restores a backup, and describes the changes. Restored actors may still be starting. Raises FtrayError."""
+def restore(
+    connection: ClusterConnection,
+    path: str,
+    dry_run: bool = False,
+    before_stopping: Callable[[set[bytes]], None] = lambda ids: None,
+) -> dict[str, Any]:
+    """Restores a backup, and describes the changes. Restored actors may still be starting. Raises FtrayError.
+
+    `before_stopping` gets the ids of the actors and placement groups that are about to be stopped.
+    """
     backup, wanted = read_backup(path)
     plans: list[RestorePlan] = []
     while True:
-        _, state = read_state(connection)
+        state = read_state(connection)
         plans.append(plan_restore(wanted, state, backup.states))
+        if plans[-1].stopped and not dry_run:
+            before_stopping(set(map(_id, plans[-1].stopped)))
         refusal = "" if dry_run else _execute(connection, plans[-1])
         if not refusal:
             break

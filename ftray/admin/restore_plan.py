@@ -138,7 +138,7 @@ class _Planner:
             if job.state is JobState.RUNNING and _is_restore_job(job):
                 self._do(c.FinishJob(job.job_id))
         self._plan.warnings += [
-            f"stopping the durable actor {each.name or each.class_name!r} deletes its state"
+            f"stopping the durable actor {each.name or each.class_name!r} deletes its state from the cluster"
             for each in self._plan.stopped
             if isinstance(each, ActorRecord) and each.actor_id in durable_now
         ]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import click
@@ -20,17 +21,17 @@ from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ProviderError
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.teardown import TIMEOUT_S, terminate_all
-from ftray.cli import up_record, up_ssh
+from ftray.cli import up_heads, up_record, up_ssh
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.find import address_variable, cluster_id_at, connect, heads_in, names_cluster, origin_of
+from ftray.cli.kept_backups import back_up_stopped, show_backup
 from ftray.cli.options import Amount, address_option_with, prints_answer, session_root_option
 from ftray.cli.output import NOT_FOUND, USAGE, Failure, warn
-from ftray.cli.stop import stop_sessions
 from ftray.cli.up import read_file, record_of, with_certificates
 from ftray.cli.up_record import Record
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.session.addresses import AUTO
-from ftray.session.folders import default_root
+from ftray.session.folders import clean_ended_sessions, default_root
 from ftray.ssh.record import recorded_names
 from ftray.wire.text import visible
 
@@ -53,6 +54,7 @@ def _show(answer: dict[str, Any]) -> None:
         f"The cluster {visible(answer['name'])} is down: removed {machines} machine{'s' if machines != 1 else ''}, "
         f"stopped {heads} head{'s' if heads != 1 else ''}."
     )
+    show_backup(answer["backup"], up_ssh.BRING_BACK)
 
 
 @click.command("down")
@@ -79,6 +81,8 @@ def command(
 
     A cluster on SSH hosts always needs its file or its name. Its nodes are stopped, and their software and the heads'
     state are deleted.
+
+    Before the heads' state is deleted, a backup of it is written to your state folder, for `ftray heads restore`.
 
     \b
     Examples:
@@ -194,22 +198,22 @@ def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
         except FtrayError as error:
             if not record.owns_heads:
                 warnings.append(f"the heads did not remove the machines, and may launch others: {visible(str(error))}")
-    stopped = _stop_heads(root, record)
+    stopped = up_heads.stop_all(root, record)
     if record.cluster_id and not by_heads:
         try:
             removed = terminate_all(create_provider(record.spec, record.access(root)), timeout_s)
         except ProviderError as error:
             remedy = "fix the cause, and run `ftray down` again"
             raise Failure(f"machines may be left: {visible(str(error))}", remedy, stopped=stopped) from None
+    clean_ended_sessions(root)
+    backup: dict[str, Any] = {"file": "", "warnings": []}
+    if record.owns_heads and record.head.gcs_dir:
+        warnings.append(f"the heads' state and its token stay in {record.head.gcs_dir}, for the next `ftray up`")
+    elif record.owns_heads:
+        directories = [Path(record.gcs_dir(root, index)) for index in range(record.head.count)]
+        backup = back_up_stopped(record.spec.name, directories)
     own = up_record.load(root, record.spec.name)
     if own is not None and own.cluster_id == record.cluster_id:
         up_record.remove(root, record)
     answer = {"name": record.spec.name, "found": True, "machines_removed": removed}
-    return {**answer, "stopped": stopped, "warnings": warnings}
-
-
-def _stop_heads(root: str, record: Record) -> list[dict[str, Any]]:
-    heads = list(record.running_heads(root).values())
-    with contextlib.suppress(Failure):
-        return stop_sessions(heads, force=False)
-    return stop_sessions(heads, force=True)
+    return {**answer, "stopped": stopped, "backup": backup["file"], "warnings": warnings + backup["warnings"]}

@@ -20,10 +20,12 @@ from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.heads import are_members_committed, heads_report, members_of, read_heads
 from ftray.cli.confirmation import will_ask, yes_option
 from ftray.cli.find import confirm_on, connect_to, find_cluster, heads_in
+from ftray.cli.kept_backups import new_backup_path, show_backup
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import address_option, addresses, prints_answer, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, warn
 from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, TlsError
+from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.tables import Code
 from ftray.ids import short_object
 from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
@@ -215,14 +217,27 @@ def restore_command(file: str, dry_run: bool, address: str | None, session_root:
     """Restore the backup in FILE onto this or another running cluster.
 
     Its detached actors and placement groups start again unless they are running, durable ones with their state.
-    Actors and placement groups that it does not know are STOPPED. If the command is interrupted, run it again.
+    Other actors with max_restarts=0 do not.
+    Actors and placement groups that it does not know are STOPPED, after a backup of them has been written to
+    your state folder. If the command is interrupted, run it again.
     """
     cluster = find_cluster(session_root, address)
     if not dry_run:
         effects = _effects_of_restore(cluster, file) if will_ask() else []
         confirm_on(cluster, session_root, address, f"Restore {click.format_filename(file)}", *effects)
+    backups = []
+
+    def keep_backup(stopped: set[bytes]) -> None:
+        try:
+            path = new_backup_path(f"before-restore-{connection.cluster_id().hex()[:12]}")
+            warn(*back_up(connection, path, VERSION, stopped)["warnings"])
+        except (BackupError, OSError) as error:
+            raise Failure(f"the restore has stopped, because it cannot back up what it would end: {error}") from None
+        backups.append(path)
+        show_backup(path, "To undo the restore")  # Now, since the restore may fail halfway.
+
     with _connect(cluster) as connection:
-        return restore(connection, file, dry_run)
+        return restore(connection, file, dry_run, keep_backup) | {"backups": backups}
 
 
 def _effects_of_restore(cluster: ClusterAddress, file: str) -> list[str]:

@@ -7,7 +7,8 @@ If the cluster survives without these nodes, they drain first (SIGTERM). If most
 them, and they stop at once (SIGINT).
 
 Rules: only nodes of live sessions under the root are signalled, never those of another container or machine that shares
-it. Other nodes stop before heads, so that they can deregister.
+it. Nodes that drain stop before heads. If the cluster ends, all stop together: work that moved from one to the next
+would spend its restarts.
 """
 
 from __future__ import annotations
@@ -140,17 +141,18 @@ def stop_sessions(sessions: list[dict[str, Any]], force: bool, grace_s: float | 
     """Stops the nodes of these sessions, and describes them. Raises Failure."""
     stopped: list[dict[str, Any]] = []
     left: list[dict[str, Any]] = []
-    for heads in (False, True):
-        group = [session for session in sessions if bool(session.get("head")) is heads]
-        nodes = [_signal(session, signal.SIGKILL if force else _how(session, sessions)) for session in group]
-        graceful_s = STOP_TIMEOUT_S + max((each.get("stop_drain_ms", 0) for each in group), default=0) / 1000
+    signals = [(session, signal.SIGKILL if force else _how(session, sessions)) for session in sessions]
+    draining = [each for each in signals if each[1] is signal.SIGTERM and not each[0].get("head")]
+    for group in (draining, [each for each in signals if each not in draining]):
+        nodes = [(session, _signal(session, signum)) for session, signum in group]
+        graceful_s = STOP_TIMEOUT_S + max((each.get("stop_drain_ms", 0) for each, _ in group), default=0) / 1000
         deadline = time.monotonic() + (KILL_TIMEOUT_S if force else graceful_s if grace_s is None else grace_s)
-        for session, node in zip(group, nodes, strict=True):
+        for session, node in sorted(nodes, key=lambda each: bool(each[0].get("head"))):
             ended = _in_time(node, deadline)
             if not (ended or force or grace_s is None):
                 stopped += stop_sessions([session], force=True)
                 continue
-            row = {"pid": session["pid"], "node_id": session.get("node_id", ""), "head": heads}
+            row = {"pid": session["pid"], "node_id": session.get("node_id", ""), "head": bool(session.get("head"))}
             folders = {"session_dir": session["session_dir"], "gcs_dir": session.get("gcs_dir", "")}
             (stopped if ended else left).append(row | folders)
             if force and ended:

@@ -16,6 +16,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from ftray import VERSION
 from ftray.admin.autoscaling import read_spec, read_status, store_spec
 from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import ClusterFile, ClusterFileError, Head, read_cluster_file
@@ -23,6 +24,7 @@ from ftray.autoscaler.provider import ClusterAccess, ProviderError
 from ftray.autoscaler.provider import Failure as ProviderFailure
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.autoscaler.teardown import terminate_all
 from ftray.cli import up_heads, up_record, up_ssh
 from ftray.cli.find import connect
 from ftray.cli.options import prints_answer, session_root_option
@@ -31,6 +33,7 @@ from ftray.cli.stop import stop_sessions
 from ftray.cli.up_record import Record
 from ftray.session.folders import default_root
 from ftray.session.own_address import is_loopback
+from ftray.ssh.bring_up import release_numbers
 from ftray.wire.endpoints import split_address
 from ftray.wire.text import visible
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
@@ -89,7 +92,8 @@ def command(cluster_file: str, address: str | None, session_root: str | None) ->
     If the file has node types, the heads start on this machine, unless the file or --address names running ones. The
     command returns when the autoscaler runs.
 
-    Run it again to apply a changed file, or to restart what has died. `ftray down` removes the cluster.
+    Run it again to apply a changed file, or to restart what has died. If the cluster runs another release of ftray,
+    the command stops all its nodes, and starts them with this one. `ftray down` removes the cluster.
 
     \b
     A file with hosts:
@@ -223,6 +227,9 @@ def _own(root: str, spec: ClusterSpec, head: Head, old: Record | None, warnings:
     else:
         record = Record(spec=spec, head=head, endpoints=up_heads.choose_endpoints(head), token=_new_token())
     _check_provider(spec, msgspec.structs.replace(record.access(root), cluster_id=record.cluster_id or "0" * 32))
+    if old is not None and old.release != VERSION:
+        _stop_other_release(root, old)
+    record.release = VERSION
     up_record.save(root, record)
     try:
         started = up_heads.start_missing(root, record)
@@ -235,6 +242,19 @@ def _own(root: str, spec: ClusterSpec, head: Head, old: Record | None, warnings:
         raise
     up_record.save(root, record)
     return record, started
+
+
+def _stop_other_release(root: str, record: Record) -> None:
+    """A cluster runs one release. The heads stop first, so that they replace no machine."""
+    if release_numbers(record.release) > release_numbers(VERSION):
+        raise Failure(f"the cluster has ftray {record.release}, and this is {VERSION}", "use the cluster's release")
+    up_heads.stop_all(root, record)
+    if record.cluster_id:
+        try:
+            terminate_all(create_provider(record.spec, record.access(root)))
+        except ProviderError as error:
+            remedy = "fix the cause, and run `ftray up` again"
+            raise Failure(f"machines of the former release may be left: {visible(str(error))}", remedy) from None
 
 
 def _taken(old: Record, why: str) -> Failure:

@@ -1,20 +1,23 @@
-"""Starts the heads of `ftray up` on this machine.
+"""Starts and stops the heads of `ftray up` on this machine.
 
 Role: shell. Each is started by `ftray start --head`, all at once, since a head is ready only with a majority.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from typing import Any
 
 from ftray.autoscaler.cluster_file import Head
 from ftray.cli import launch
 from ftray.cli.output import Failure
 from ftray.cli.start import DEFAULT_PORT
+from ftray.cli.stop import stop_sessions
 from ftray.cli.up_record import Record
 from ftray.cluster_utils import free_ports
 from ftray.session.launcher import python_command
@@ -66,6 +69,14 @@ def start_missing(root: str, record: Record) -> int:
             for process in processes:  # The others would wait for a majority.
                 process.send_signal(signal.SIGINT)
     return len(processes)
+
+
+def stop_all(root: str, record: Record) -> list[dict[str, Any]]:
+    """Stops the heads that run, and describes them. Raises Failure."""
+    heads = list(record.running_heads(root).values())
+    with contextlib.suppress(Failure):
+        return stop_sessions(heads, force=False)
+    return stop_sessions(heads, force=True)
 
 
 def _arguments(root: str, record: Record, index: int) -> list[str]:

@@ -1,15 +1,17 @@
 """What `ftray up` remembers about a cluster, so that it can update it and `ftray down` can remove it without its heads.
 
-Role: shell. The record is `<session root>/clusters/<name>/cluster.json`, written before anything is started. It holds
-the token, so only its owner can read it. A `gcs_dir` gets a copy, since it outlives the session root.
+Role: shell. The record is `cluster.json` in the cluster's folder below the state folder, written before anything is
+started. It holds the token, so only its owner can read it. A `gcs_dir` gets a copy, so that it is complete by itself.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -21,6 +23,7 @@ from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.cli.output import Failure
 from ftray.session.folders import checked_root, find_sessions, remove_tree
+from ftray.session.state_folder import heads_folder, make_private
 from ftray.wire.keyring import Keyring
 
 VERSION = 1
@@ -36,6 +39,8 @@ class Record(msgspec.Struct, kw_only=True):
     token: str
     cluster_id: str = ""
     """The cluster's id. It is empty until the heads have been ready; no machine is launched before."""
+    release: str = ""
+    """The version of ftray with which the heads were last started. It is empty before 0.4.0."""
 
     @property
     def owns_heads(self) -> bool:
@@ -77,25 +82,27 @@ class Record(msgspec.Struct, kw_only=True):
         return bool(session["token"] == self.token or session.get("cluster_id") == self.cluster_id)
 
 
+def _parents(root: str) -> tuple[Path, Path]:
+    """The folder of the clusters' folders, and the one that releases before 0.4.0 have used."""
+    return heads_folder(root) / "clusters", Path(root, "clusters")
+
+
 def folder_of(root: str, name: str) -> str:
-    return os.path.join(root, "clusters", name)
+    present, former = _parents(root)
+    return str((former if os.path.exists(former / name / FILE) else present) / name)
 
 
 def names(root: str) -> list[str]:
     """The clusters that have a record."""
-    try:
-        found = os.listdir(folder_of(root, ""))
-    except OSError:
-        return []
-    return sorted(name for name in found if os.path.exists(os.path.join(folder_of(root, name), FILE)))
+    return sorted({os.path.dirname(path) for each in _parents(root) for path in glob.glob(f"*/{FILE}", root_dir=each)})
 
 
 @contextlib.contextmanager
 def locked(root: str) -> Iterator[None]:
     """Lets one `ftray up` or `ftray down` run at a time. Raises Failure for an OSError in the block."""
     try:
-        os.makedirs(folder_of(checked_root(root), ""), 0o700, exist_ok=True)
-        with open(folder_of(root, ".lock"), "wb") as lock:
+        os.makedirs(os.path.join(checked_root(root), "clusters"), 0o700, exist_ok=True)
+        with open(os.path.join(root, "clusters", ".lock"), "wb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
     except OSError as error:
@@ -123,7 +130,7 @@ def load(root: str, name: str, gcs_dir: str | None = None) -> Record | None:
 
 def save(root: str, record: Record) -> None:
     for folder in filter(None, (record.head.gcs_dir, folder_of(root, record.spec.name))):
-        os.makedirs(folder, 0o700, exist_ok=True)
+        make_private(Path(folder))
         with replacing(os.path.join(folder, FILE), durable=True, mode=0o600) as fd:
             write_all(fd, msgspec.json.encode(record))
 

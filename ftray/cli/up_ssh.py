@@ -8,12 +8,14 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import click
 
 from ftray.autoscaler.ssh_hosts import Host, SshCluster
 from ftray.cli.confirmation import INTERRUPTED, confirm
+from ftray.cli.kept_backups import back_up_stopped, show_backup
 from ftray.cli.output import Failure, warn
 from ftray.exceptions import FtrayError
 from ftray.ssh.bring_up import BringUp, address_of
@@ -24,6 +26,7 @@ from ftray.ssh.take_down import take_down
 from ftray.wire.text import visible
 
 PROVIDER = "ssh"
+BRING_BACK = "To bring it back, run `ftray up`, and then"
 
 
 def up(name: str, cluster: SshCluster, own_tls: str | None) -> dict[str, Any]:
@@ -85,17 +88,23 @@ def show_up(answer: dict[str, Any]) -> None:
 
 def down(name: str, cluster: SshCluster | None) -> dict[str, Any]:
     """The answer of `ftray down`, for the recorded hosts and those of the file if there is one. Raises Failure."""
+    backup: dict[str, Any] = {"file": "", "warnings": []}
+
+    def back_up(directories: Sequence[Path]) -> None:
+        backup.update(back_up_stopped(name, directories))
+
     with _opened(name) as record:
         listed = list(cluster.hosts if cluster else record.known.hosts)
         hosts = listed + record.unlisted(listed)
         names = ", ".join(each.host for each in hosts)
-        confirm(f"Stop the cluster {name}, and delete its state and software on {names}.")
+        confirm(f"Stop the cluster {name}, back up its state here, and delete its state and software on {names}.")
         with _fleet(record, hosts, ()) as fleet:
             # Taking a host out of the file is the way to give up on one that is gone for good.
-            failure = _attempt(lambda: take_down(fleet), fleet.remotes[: len(listed)], "down")
-        left = [each.host for each in fleet.remotes if not each.outcome]
+            failure = _attempt(lambda: take_down(fleet, record.folder, back_up), fleet.remotes[: len(listed)], "down")
+        left = [each.host for each in fleet.remotes if each.error is not None]
         if failure is None:
             record.known.hosts.clear()
+    warnings = [] if failure else [f"{each.host} may still have a node, and {each.folder(name)}" for each in left]
     answer = {
         "name": name,
         "provider": PROVIDER,
@@ -103,13 +112,19 @@ def down(name: str, cluster: SshCluster | None) -> dict[str, Any]:
         "machines_removed": sum(each.outcome == "removed" for each in fleet.remotes),
         "stopped": [],
         "hosts": [_row(each) for each in fleet.remotes],
-        "warnings": [] if failure else [f"{each.host} may still have a node, and {each.folder(name)}" for each in left],
+        "backup": backup["file"],
+        "warnings": backup["warnings"] + warnings,
     }
-    return _unless_failed(answer, failure, _show_hosts)
+    return _unless_failed(answer, failure, _show_removal)
+
+
+def _show_removal(answer: dict[str, Any]) -> None:
+    _show_hosts(answer)
+    show_backup(answer["backup"], BRING_BACK)
 
 
 def show_down(answer: dict[str, Any]) -> None:
-    _show_hosts(answer)
+    _show_removal(answer)
     name = answer["name"]
     click.echo(f"The cluster {name} is down." if answer["found"] else f"No host has the cluster {name}.")
 

@@ -213,12 +213,18 @@ def spill_elsewhere(session_dir: str, parent: str) -> None:
     dir_lock.spare(target)
 
 
-def clean_dead_sessions(root: str, kept: int, bytes_max: float = float("inf")) -> None:
-    """Cleans dead sessions, and removes the folders of all but the newest `kept`. Those after the first also go once
-    their logs total more than `bytes_max`. The root must have been checked."""
+def clean_ended_sessions(root: str) -> list[str]:
+    """Cleans the sessions whose nodes have ended, and returns them. A killed node leaves its token behind."""
     dead = [path for path in folders(root) if state_of(path) is State.OVER]
     for path in dead:
         clean_session(path)
+    return dead
+
+
+def clean_dead_sessions(root: str, kept: int, bytes_max: float = float("inf")) -> None:
+    """Cleans dead sessions, and removes the folders of all but the newest `kept`. Those after the first also go once
+    their logs total more than `bytes_max`. The root must have been checked."""
+    dead = clean_ended_sessions(root)
     logs = (list_files(os.path.join(path, "logs")) for path in dead[:kept])
     totals = itertools.accumulate(sum(row["size_bytes"] for row in rows) for rows in logs)
     kept = min(kept, max(1, sum(total <= bytes_max for total in totals)))

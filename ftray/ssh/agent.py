@@ -31,7 +31,7 @@ import msgspec
 from ftray import VERSION
 from ftray.atomic_files import write_all
 from ftray.exceptions import FtrayError
-from ftray.session.folders import clean_session, send_signal
+from ftray.session.folders import clean_ended_sessions, clean_session, send_signal
 from ftray.session.launcher import python_command
 from ftray.session.own_address import listen_address
 from ftray.ssh import messages
@@ -69,6 +69,9 @@ class Agent:
                 self._configure(request.node, request.credentials)
             case messages.Start():
                 return self._facts(warning=self._start(request))
+            case messages.Stop():
+                self._stop(signal.SIGINT)
+                return self._facts()
             case messages.Admit():
                 self._admit(request)
             case messages.Remove():
@@ -172,6 +175,7 @@ class Agent:
             _announce_stop(session)
         self._stop(signal.SIGINT)
         self._service.uninstall()
+        clean_ended_sessions(self._folder.session_root())
         self._folder.script.unlink()
 
 

@@ -77,6 +77,16 @@ run_agent() {
     "$python" -P -m ftray.ssh.agent "$folder" "$python" || fail agent "$python"
 }
 
+# The files from which `ftray down` makes its backup. They contain no token.
+send_state() {
+    for file in "$folder"/gcs/*.journal "$folder"/gcs/actors/*.state; do
+        [ -f "$file" ] || continue
+        say file $(wc -c <"$file") "${file#"$folder"/gcs/}"
+        cat "$file" || fail read "$file"
+    done
+    say sent
+}
+
 say started
 cd || fail write
 case $folder in /*) ;; *) folder=$PWD/$folder ;; esac
@@ -92,6 +102,11 @@ elif [ -d "$mark" ]; then
     [ ! -e "$folder/start" ] || run_agent
     # The agent deletes this file when the node has stopped.
     [ ! -e "$folder/start" ] || exit 1
+    say stopped
+    send_state
+    # The word comes when the backup is safe. Empty lines are heartbeats that the agent has left unread.
+    word=
+    while [ -z "$word" ]; do read -r word || exit 1; done
     rm -rf "${folder:?}"/* && rm -rf "$folder" || fail write
     rmdir "${folder%/*}" "$PWD/.ftray" 2>/dev/null
     say removed

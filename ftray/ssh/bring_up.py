@@ -4,6 +4,7 @@ Role: shell around `plan.py`. Every step begins with what the hosts and the clus
 extending are the same steps, and the next run completes an interrupted one.
 
 Rule: a running node keeps its settings and software, also for a restart by systemd, until this command next starts it.
+A node of another release is stopped first, once all hosts have the new software.
 
 Rejected: starting three heads with one list (a host that fails would stay in that list, and growing needs the other
 way anyhow).
@@ -25,7 +26,7 @@ from ftray.scheduling.resources import CPU, GPU, MEMORY
 from ftray.session.own_address import is_loopback
 from ftray.ssh import plan
 from ftray.ssh.fleet import Fleet, LockedError, Remote
-from ftray.ssh.messages import Admit, Configure, Credentials, Facts, Inspect, Node, SshError, Start, Survey, View
+from ftray.ssh.messages import Admit, Configure, Credentials, Facts, Inspect, Node, SshError, Start, Stop, Survey, View
 from ftray.ssh.record import Record, expiry_of
 from ftray.wire.endpoints import normal_host, split_address, tcp_endpoint
 
@@ -89,6 +90,7 @@ class BringUp:
             return
         self._credentials = self._settle_credentials()
         self._check_software()
+        self._stop_other_releases()
         fleet.run(self._configure, self._running())  # New connections need the renewed certificate.
         view = self._reach_leader()
         if self._start_others(view):
@@ -162,7 +164,7 @@ class BringUp:
                 continue
             old = facts.node.software
             new = facts.software
-            if old.python_minor != new.python_minor or _numbers(old.version) > _numbers(new.version):
+            if old.python_minor != new.python_minor or release_numbers(old.version) > release_numbers(new.version):
                 raise SshError(
                     f"the cluster has ftray {old.version} on Python {old.python_minor}, and this command would start "
                     f"ftray {new.version} on Python {new.python_minor}",
@@ -198,6 +200,25 @@ class BringUp:
         )
 
     # --- changing -----------------------------------------------------------------------------------------------------
+
+    def _stop_other_releases(self) -> None:
+        """A cluster runs one release. All old nodes stop together, so that no job spends its restarts on moving."""
+        fleet = self._fleet
+        outdated = [each for each in self._running() if _has_other_release(self.facts[each])]
+        if not outdated:
+            return
+        if len(fleet.usable) < len(fleet.remotes):
+            raise SshError(
+                "the cluster keeps running its former release, because an upgrade needs all hosts",
+                "fix the hosts that have failed, or take them out of the cluster file; then run `ftray up` again",
+            )
+        fleet.run(self._stop, outdated)
+        if len(fleet.usable) < len(fleet.remotes):
+            raise SshError("a node of the former release has not stopped", "fix the cause, and run `ftray up` again")
+
+    def _stop(self, remote: Remote) -> None:
+        self._fleet.tell(f"{remote.host.host}: stopping its node for the upgrade")
+        self.facts[remote] = remote.connection.ask(Stop(), Facts)
 
     def _reach_leader(self) -> View:
         """Founds the cluster, or starts its stopped heads if it has no leader without them."""
@@ -305,5 +326,9 @@ class BringUp:
             )
 
 
-def _numbers(version: str) -> list[int]:
+def _has_other_release(facts: Facts) -> bool:
+    return facts.node is not None and facts.node.software.version != facts.software.version
+
+
+def release_numbers(version: str) -> list[int]:
     return [int(each) for each in re.findall(r"\d+", version)[:3]]

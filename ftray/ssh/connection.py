@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import shlex
 import signal
@@ -42,6 +43,7 @@ STDERR_BYTES = 2048
 STDERR_LINES = 3
 SSH_FAILED = 255
 
+_FILE = re.compile(r"file (?P<size>\d+) (?P<name>(actors/)?\w+\.\w+)")
 _FORCED = ("BatchMode=yes", "RemoteCommand=none", "ClearAllForwardings=yes")
 _OWN_PYTHON = "install ftray on the host yourself, and name its interpreter as `python` in the cluster file"
 _SCRIPT_FAILURES = {
@@ -53,6 +55,7 @@ _SCRIPT_FAILURES = {
     "tool": ("the host has no `{}`", "install it"),
     "space": ("the disk is too full: {}", "make room, or set another `directory` in the cluster file"),
     "write": ("its folder cannot be written", "check its permissions, disk and quota, or set another `directory`"),
+    "read": ("{} cannot be read for the backup", "check its disk, or delete that file to do without it"),
     "foreign": ("{} has files that `ftray up` did not make", "move them, or set another `directory`"),
     "agent": ("ftray does not run with {}", "if the cluster file sets `python`, install this release of ftray for it"),
 }
@@ -124,7 +127,7 @@ class Connection:
         self._read_line()
 
     def follow_script(self, bundle: Callable[[], Bundle], on_install: Callable[[], None]) -> str:
-        """Gives the script what it asks for. Returns its last word: `agent`, `removed` or `absent`."""
+        """Gives the script what it asks for. Returns its last word: `agent`, `stopped` or `absent`."""
         while True:
             word = self._read_line()
             if word == "release":
@@ -140,6 +143,25 @@ class Connection:
             else:
                 self._has_agent = word == "agent"
                 return word
+
+    def receive_files(self, directory: Path) -> None:
+        """Stores the head's files that the script sends after `stopped`. Raises OSError too."""
+        while (line := self._read_line()) != "sent":
+            if (match := _FILE.fullmatch(line)) is None:
+                raise SshError(f"it has sent {line[:100]!r} instead of a head's file", "move that file away")
+            path = directory / match["name"]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            left = int(match["size"])
+            with path.open("wb") as file:
+                while left:
+                    data = self._received or self._read(time.monotonic() + SILENCE_S)
+                    self._received = data[left:]
+                    left -= file.write(data[:left])
+
+    def remove_folder(self) -> str:
+        """Lets the script delete the host's folder, after `receive_files`. Returns its last word."""
+        self._write(b"remove\n")
+        return self._read_line()
 
     def ask(self, request: Request, answer: type[T]) -> T:
         self._write(msgspec.json.encode(request) + b"\n")
@@ -190,17 +212,20 @@ class Connection:
                 self._wait(self._input, select.POLLOUT, time.monotonic() + SILENCE_S)
                 rest = rest[os.write(self._input, rest) :]
 
-    def _read_line(self) -> str:
+    def _read(self, deadline: float) -> bytes:
         assert self._process is not None and self._process.stdout is not None
         output = self._process.stdout.fileno()
+        self._wait(output, select.POLLIN, deadline)
+        if not (data := os.read(output, 65_536)):
+            raise self._failure("")
+        return data
+
+    def _read_line(self) -> str:
         deadline = time.monotonic() + SILENCE_S
         while True:
             line, newline, rest = self._received.partition(b"\n")
             if not newline:
-                self._wait(output, select.POLLIN, deadline)
-                if not (data := os.read(output, 65_536)):
-                    raise self._failure("")
-                self._received = line[-LINE_BYTES_MAX:] + data
+                self._received = line[-LINE_BYTES_MAX:] + self._read(deadline)
                 continue
             self._received = rest
             if line.startswith(PREFIX):

@@ -64,14 +64,14 @@ class HostFolder:
     def session(self) -> dict[str, Any] | None:
         """The session of the running node. The user's other nodes have other certificates, or another endpoint."""
         node = self.node()
-        for session in find_sessions(self._session_root()):
+        for session in find_sessions(self.session_root()):
             if session.get("tls_dir") == str(self.tls_dir) and (
                 node is None or session.get("endpoint") == node.endpoint
             ):
                 return session
         return None
 
-    def _session_root(self) -> str:
+    def session_root(self) -> str:
         try:
             return os.fsdecode(self._root_file.read_bytes())
         except FileNotFoundError:
@@ -128,7 +128,7 @@ class HostFolder:
         command += ["--head"] if node.is_head else []
         command += [f"--{name}={value}" for name, value in (options | node.options).items()]
         variables = {"FTRAY_STOP_DRAIN_MS": str(DRAIN_MS), **_trust_variables(), **node.env}
-        variables["FTRAY_SESSION_ROOT"] = self._session_root()
+        variables["FTRAY_SESSION_ROOT"] = self.session_root()
         lines = [
             "# Starts this host's node. `ftray up` writes this file.",
             f"exec >{shlex.quote(str(self.start_output))} 2>&1",

@@ -131,6 +131,10 @@ class Start(msgspec.Struct, tag=True):
     keeps_journal: bool
 
 
+class Stop(msgspec.Struct, tag=True):
+    """Stops the node without a drain, for an upgrade. The answer is `Facts`."""
+
+
 class Admit(msgspec.Struct, tag=True, frozen=True):
     """Makes a waiting head a member, in place of the replica `replaces` if that is given."""
 
@@ -139,10 +143,10 @@ class Admit(msgspec.Struct, tag=True, frozen=True):
 
 
 class Remove(msgspec.Struct, tag=True):
-    """Stops the node for good, after which `bootstrap.sh` deletes the folder."""
+    """Stops the node for good, after which `bootstrap.sh` sends a head's state and deletes the folder."""
 
 
-Request = Lock | Inspect | Survey | Configure | Start | Admit | Remove
+Request = Lock | Inspect | Survey | Configure | Start | Stop | Admit | Remove
 
 
 class Reply(msgspec.Struct):

@@ -27,7 +27,7 @@ import trio
 from ftray import system
 from ftray.durable.replication import file_format
 from ftray.durable.replication.copies import Copy, Tag
-from ftray.durable.replication.file_format import Commit
+from ftray.durable.replication.file_format import FOLDER, SUFFIX, Commit
 from ftray.durable.replication.parts import STARTS_SNAPSHOT, Part, size_of
 from ftray.durable.replication.room import SMALL_BYTES
 from ftray.gcs.files import Files
@@ -36,8 +36,6 @@ from ftray.scheduling.budgets import journal_reserve_bytes
 
 log = logging.getLogger("ftray.raylet")
 
-FOLDER = "actors"
-SUFFIX = ".state"
 NEW_SUFFIX = ".new"
 IO_BYTES = 1 << 20
 SLACK_BYTES = 1 << 20

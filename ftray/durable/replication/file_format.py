@@ -19,6 +19,9 @@ import msgspec
 from ftray.durable.replication.copies import Copy, Tag
 from ftray.durable.replication.parts import PART_BYTES, STARTS_SNAPSHOT, Part, numbered
 
+FOLDER = "actors"
+"""The folder of the files, in a head's directory. Each has its actor's id as its name."""
+SUFFIX = ".state"
 MAGIC = b"FTRAYACT"
 VERSION = 1
 _PREAMBLE = Struct("<8sI")

@@ -383,7 +383,7 @@ def test_an_actor_stays_parked_until_an_interrupted_restore_is_finished(cluster,
         ftray.kill(ledger)
         wait_until(lambda: not files_of(head), LIMIT_S, "its file is deleted")
         backup, wanted = read_backup(file)
-        for command in plan_restore(wanted, read_state(connection)[1], backup.states).commands:
+        for command in plan_restore(wanted, read_state(connection), backup.states).commands:
             assert connection.command(command).ok
         ftray.kill(ledger, no_restart=False)
         with pytest.raises(FtrayError, match="restore` again"):

@@ -210,7 +210,7 @@ def test_a_snapshot_is_of_one_moment_though_read_in_chunks(backup):
     apply(backup, c.KvPut("big", b"k", bytes(3 * snapshot_reads.CHUNK_BYTES)), c.KvPut("big", b"last", b"0"))
     expected = backup.snapshot()
     head = Head(backup, lambda head: apply(backup, c.KvPut("big", b"last", b"%d" % head.reads)))
-    assert read_state(head)[0] == expected
+    assert read_state(head).snapshot() == expected
     assert head.reads > 4
 
 
@@ -219,7 +219,7 @@ def test_a_snapshot_starts_again_on_a_new_link(backup):
         if head.reads == 1:
             head.reader = snapshot_reads.SnapshotReader()
 
-    assert read_state(Head(backup, reconnect))[0] == backup.snapshot()
+    assert read_state(Head(backup, reconnect)).snapshot() == backup.snapshot()
 
 
 # --- the file ---------------------------------------------------------------------------------------------------------
