@@ -15,11 +15,9 @@ import msgspec
 
 from ftray.hash_seed import DEFAULT_SEED, SEED_MAX, SEED_VARIABLE, parse_seed
 
-PROTOCOL_VERSION = 2
-
 NODE_SETTINGS = {
     "FTRAY_" + name.upper(): name
-    for name in ("held_state_memory_bytes", "spill_bytes_max", "spill_free_percent", "stop_drain_ms")
+    for name in ("encrypt_links", "held_state_memory_bytes", "spill_bytes_max", "spill_free_percent", "stop_drain_ms")
 }
 """The settings that describe a machine, by their variable. A joining node's own value replaces the cluster's."""
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
@@ -30,6 +28,7 @@ _SWITCHES = (
     "admit_by_memory",
     "collect_garbage",
     "compare_attempts",
+    "encrypt_links",
     "fence_leases",
     "follow_edited_modules",
     "follow_redefinitions",
@@ -261,6 +260,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a job writes no `.run` file, so `ftray checkpoints prune` knows neither its code nor that it is running."""
     held_state_memory_bytes: int = 0
     """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
+    encrypt_links: int = 1
+    """0: links between machines are not encrypted, unless the cluster has a TLS folder. `--no-tls` sets this."""
     clients_max: int = 64
     """The most clients (`ftray://`) that one node serves, including those that may still reconnect. 0 refuses all."""
     client_grace_ms: int = 3_600_000

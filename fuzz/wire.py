@@ -102,7 +102,8 @@ def handshake(data: bytes) -> None:
 
     client = h.ClientHandshake(TOKEN, h.ROLE_TASK, CLUSTER, b"n" * 32, PROCESS if asked else b"")
     server = h.ServerHandshake(TOKEN, CLUSTER, b"s" * 32)
-    hello = changed(client.hello)
+    true_hello = client.greet()
+    hello = changed(true_hello)
     challenge = _told(server, hello, sizes)
     if challenge is None:
         assert not server.done and (server.refusal or hello[:4] != h.MAGIC)  # strangers get no answer
@@ -116,13 +117,13 @@ def handshake(data: bytes) -> None:
     if not server.done:
         return
     assert verdict is not None
-    assert hello[:6] + hello[7:] == client.hello[:6] + client.hello[7:] or hello[7] != client.hello[7]
+    assert hello == true_hello
     assert (server.role, sent[:32]) == (h.ROLE_TASK, proof[:32])
     assert server.process == sent[32 : 32 + len(server.process)]
 
 
 def handshake_seeds() -> list[bytes]:
-    return [b"\0\0\0", b"\1\5\77", b"\0\377\377" + bytes(56) + b"\1", b"\1\377\377" + bytes(124) + b"\1" * 40]
+    return [b"\0\0\0", b"\1\5\77", b"\0\377\377" + bytes(76) + b"\1", b"\1\377\377" + bytes(144) + b"\1" * 40]
 
 
 # --- messages ---------------------------------------------------------------------------------------------------------

@@ -138,7 +138,7 @@ def test_a_newer_peer_may_append_fields(message: Any, data: st.DataObject) -> No
 def test_a_handshake_cut_anywhere_succeeds(sizes: list[int]) -> None:
     client = ClientHandshake(TOKEN, ROLE_CLIENT, CLUSTER, b"1" * 32)
     server = ServerHandshake(TOKEN, CLUSTER, b"2" * 32)
-    to_server = client.hello
+    to_server = client.greet()
     to_client = b""
     for size in sizes + [1000] * 6:
         to_client += server.receive(to_server[:size]) if to_server else b""
@@ -156,7 +156,7 @@ def test_one_flipped_bit_never_authenticates(at_server: int, at_client: int, tow
 
     client = ClientHandshake(TOKEN, ROLE_CLIENT, CLUSTER, b"1" * 32)
     server = ServerHandshake(TOKEN, CLUSTER, b"2" * 32)
-    challenge = server.receive(client.hello)
+    challenge = server.receive(client.greet())
     if towards_client:
         # The version in a challenge that accepts, and the padding, are not covered by the proof and decide nothing.
         bit = at_server % (len(challenge) * 8)

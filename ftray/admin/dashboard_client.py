@@ -1,12 +1,14 @@
 """Sends HTTP requests to whichever head's dashboard responds, and finds the cluster behind a dashboard's URL.
 
-Role: shell. Every request of the Jobs API may be repeated, so one that got no reply goes to the next head.
+Role: shell. Every request of the Jobs API may be repeated, so one that got no reply goes to the next head. The token
+is sent only inside HTTPS. To an `http://` address, requests go encrypted with it instead.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import ssl
 import time
 from collections.abc import Mapping
@@ -17,6 +19,7 @@ import httpx
 from ftray import system
 from ftray.admin.connection import MAJORITY_REMEDY, ClusterAddress, ClusterConnection, address_of_session
 from ftray.admin.dashboard_servers import Server, find_servers, further_servers, is_on_loopback, session_serving
+from ftray.admin.sealed_requests import SealedClient
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
 from ftray.session.folders import find_sessions
 from ftray.wire.text import visible
@@ -32,6 +35,7 @@ RETRY_FOR_S = 60.0
 RETRY_S = 0.2
 NOT_HTTP = "if that is a head's own port, leave out http://, or give its dashboard's port, 8265 by default"
 _UNAVAILABLE = (503, 504)
+_BEARER = re.compile(r"\s*bearer\s+([0-9a-f]+)\s*", re.IGNORECASE)
 
 
 class JobRequestError(FtrayError, RuntimeError):
@@ -56,14 +60,20 @@ class Transport:
         self, servers: list[Server], headers: Mapping[str, str], cookies: dict[str, str], verify: str | bool
     ) -> None:
         self._servers = servers
-        self._authorized = any(name.lower() == "authorization" for name in headers)
+        others = httpx.Headers(headers)
+        self._authorized = "authorization" in others
+        self._given_token = ""
+        if bearer := _BEARER.fullmatch(others.get("authorization", "")):
+            self._given_token = bearer[1]
+            del others["authorization"]
         self._http = httpx.Client(
-            headers=dict(headers),
+            headers=others,
             cookies=cookies,
             verify=_tls(verify, servers),
-            trust_env=not any(is_on_loopback(each.url) for each in servers),  # A proxy would see the token.
+            trust_env=not any(is_on_loopback(each.url) for each in servers),  # A proxy cannot reach it.
             limits=httpx.Limits(max_keepalive_connections=0),  # Users of Ray's client never close it.
         )
+        self._sealed = SealedClient(self._http)
         self._retry_for_s = 0.0
         version = self.json("GET", "/api/version", params={"dashboards": "1"}, timeout_s=GREETING_TIMEOUT_S)
         if not isinstance(version, dict) or "version" not in version:
@@ -111,10 +121,8 @@ class Transport:
             refusal: AuthenticationError | None = None
             for index, server in enumerate(servers):
                 try:
-                    response = self._http.request(
-                        method, server.url + path, headers=self._headers_for(server), timeout=timeout, **options
-                    )
-                except (httpx.TransportError, httpx.InvalidURL) as error:
+                    response = self._send(server, method, path, timeout, options)
+                except (httpx.RequestError, httpx.InvalidURL) as error:
                     if (mistrust := _tls_failure(server, error)) is not None:
                         refusal = mistrust
                         continue
@@ -139,8 +147,14 @@ class Transport:
                 raise _not_found(failures, unavailable)
             time.sleep(RETRY_S)
 
-    def _headers_for(self, server: Server) -> dict[str, str]:
-        return {"Authorization": f"Bearer {server.present_token()}"} if server.token and not self._authorized else {}
+    def _send(
+        self, server: Server, method: str, path: str, timeout: httpx.Timeout, options: dict[str, Any]
+    ) -> httpx.Response:
+        token = self._given_token if self._authorized else server.present_token()
+        if token and server.url.startswith("http:"):
+            return self._sealed.request(server.url, token, method, path, timeout, **options)
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        return self._http.request(method, server.url + path, headers=headers, timeout=timeout, **options)
 
     def _describe_failure(self, server: Server, error: Exception) -> str:
         why = str(error) or type(error).__name__
@@ -211,7 +225,7 @@ def _tls_failure(server: Server, error: BaseException | None) -> TlsError | None
         unknown = f"its certificate is not trusted ({reason_of(error)}): set FTRAY_TLS_DIR to the cluster's TLS folder"
         why = verification_failure(error, server.tls_dir) if server.tls_dir else unknown
     elif error is not None and error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
-        why = "it does not use TLS: start its head with --tls-dir, or use http:// without --tls-dir and FTRAY_TLS_DIR"
+        why = "it does not serve HTTPS: start its head with --tls-dir, or use http:// without --tls-dir and FTRAY_TLS_DIR"
     else:
         return None
     return TlsError(f"no secure connection to the dashboard at {server.url}: {why}")

@@ -140,8 +140,19 @@ def tls_dir_option(function: F) -> F:
         type=Folder(),
         expose_value=False,
         callback=_export_tls_dir,
-        help="Use TLS, with the ca.crt, tls.crt and tls.key of this folder.  [default: FTRAY_TLS_DIR, or that of the "
-        "cluster's node on this machine]",
+        help="Use your own certificates: the ca.crt, tls.crt and tls.key of this folder.  [default: FTRAY_TLS_DIR, or "
+        "that of the cluster's node on this machine]",
+    )(function)
+
+
+def no_tls_option(function: F) -> F:
+    """`--no-tls`, which sets FTRAY_ENCRYPT_LINKS=0 for the nodes that this command starts."""
+    return click.option(
+        "--no-tls",
+        is_flag=True,
+        expose_value=False,
+        callback=lambda ctx, param, is_given: is_given and _export(ctx, "FTRAY_ENCRYPT_LINKS", "0"),
+        help="Do not encrypt links between machines, unless there is a --tls-dir. Nodes take this from their heads.",
     )(function)
 
 
@@ -150,16 +161,21 @@ def _export_tls_dir(ctx: click.Context, param: click.Parameter, folder: str | No
 
     if folder is None:
         return
-    if not folder.strip():  # An unset shell variable must not turn TLS off.
+    if not folder.strip():  # An unset shell variable must not turn the certificates off.
         raise click.BadParameter("it is empty")
-    former = os.environ.get(TLS_DIR_VARIABLE)
-    os.environ[TLS_DIR_VARIABLE] = folder
+    _export(ctx, TLS_DIR_VARIABLE, folder)
+
+
+def _export(ctx: click.Context, name: str, value: str) -> None:
+    """Sets a variable until the command ends."""
+    former = os.environ.get(name)
+    os.environ[name] = value
 
     def restore() -> None:
         if former is None:
-            os.environ.pop(TLS_DIR_VARIABLE, None)
+            os.environ.pop(name, None)
         else:
-            os.environ[TLS_DIR_VARIABLE] = former
+            os.environ[name] = former
 
     ctx.find_root().call_on_close(restore)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, tls_dir_option
+from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, no_tls_option, tls_dir_option
 from ftray.cli.output import Failure, answer_or_exit, to_json
 from ftray.slurm import allocation
 from ftray.slurm.agent import Plan
@@ -65,6 +65,7 @@ def command() -> None:
 )
 @click.option("--log-dir", type=Folder(), help="Keep each node's logs in DIRECTORY/JOB/NODE.")
 @tls_dir_option
+@no_tls_option
 @click.option("--num-cpus", type=Amount(), help="CPUs of each node.  [default: those allocated]")
 @click.option("--num-gpus", type=Amount(), help="GPUs of each node.  [default: those allocated]")
 @click.option("--memory", type=ByteSize(), help="Each node's memory for tasks.  [default: 60% of that allocated]")

@@ -17,7 +17,16 @@ from typing import Any
 
 import click
 
-from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, addresses, json_option, session_root_option
+from ftray.cli.options import (
+    Amount,
+    ByteSize,
+    Folder,
+    JsonObject,
+    addresses,
+    json_option,
+    no_tls_option,
+    session_root_option,
+)
 from ftray.cli.output import FAILED, OK, Failure, fail, finish, tell, warn
 from ftray.session.addresses import describe_local_clusters, sessions_at
 from ftray.session.folders import default_gcs_dir, default_root
@@ -117,6 +126,7 @@ HEADS_JOURNAL = "heads.journal"
 )
 @click.option("--block", is_flag=True, help="Stay in the foreground; SIGTERM drains the node, and Ctrl-C stops it.")
 @session_root_option
+@no_tls_option
 @json_option
 def command(**options: Any) -> None:
     """Start a node on this machine: the head of a new cluster, or one that joins a cluster.

@@ -22,6 +22,7 @@ from ftray.admin.node_queries import KeptLinks
 from ftray.dashboard.guard import Guard
 from ftray.dashboard.replies import error_reply
 from ftray.dashboard.routes import ROUTE_MODULES
+from ftray.dashboard.sealed import SealedRequests
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.wire.keyring import Keyring
 
@@ -51,7 +52,8 @@ def guarded_app(
     own_host: str,
 ) -> ASGIApp:
     """`viewer_routes` is called for the first viewer, and gives the same routes with a viewer's rights."""
-    return Guard(_app_of(routes), cache(lambda: _app_of(viewer_routes())), routes, keyring, on_loopback, own_host)
+    guard = Guard(_app_of(routes), cache(lambda: _app_of(viewer_routes())), routes, keyring, on_loopback, own_host)
+    return SealedRequests(guard, keyring)
 
 
 def _app_of(routes: list[BaseRoute]) -> ASGIApp:

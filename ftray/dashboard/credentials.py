@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hmac
 
+from ftray.client.transport.admission import tunnel_key
 from ftray.wire.tokens import Tokens, is_viewer_token
 
 TICKET_LIFETIME_S = 15 * 60
@@ -24,6 +25,9 @@ class Credentials:
 
     def is_token(self, text: str) -> bool:
         return _same(text.strip().lower(), self._token.hex())
+
+    def is_tunnel_key(self, text: str) -> bool:
+        return _same(text, tunnel_key(self._token))
 
     def ticket(self, now_s: float) -> str:
         """The secret of a login link. It expires soon, since links stay in terminals and browser histories."""

@@ -3,8 +3,8 @@
 Role: shell. An ASGI middleware. It decides from the headers alone, so nothing of a refused body is kept.
 
 Rules: a route needs credentials unless it is marked otherwise (`replies.access`), and so does an unknown path.
-Websockets need the token itself: a browser cannot send the session's key with one, and the pages use none. A viewer
-gets only the routes in `viewers.py`.
+Websockets need the token, or a client's tunnel key: a browser cannot send the session's key with one, and the pages use
+none. A viewer gets only the routes in `viewers.py`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocketDisconnect
 
+from ftray.client.transport.admission import WEBSOCKET_PATH
 from ftray.dashboard import limits, viewers
 from ftray.dashboard.bodies import LimitedBody, too_large
 from ftray.dashboard.credentials import Credentials, accepted_credentials
@@ -158,6 +159,8 @@ def _presents(request: HTTPConnection, credentials: Credentials, level: Access) 
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         return credentials.is_token(token)
+    if scheme == "Tunnel":
+        return request.scope["path"] == WEBSOCKET_PATH and credentials.is_tunnel_key(token)
     cookie = request.cookies.get(cookie_name(request), "")
     if request.scope["type"] != "http" or not credentials.is_cookie(cookie, time.time()):
         return False

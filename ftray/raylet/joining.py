@@ -197,6 +197,13 @@ class Joiner:
         cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
         settings.pop("spill_free_percent", None)  # It suits a head's disk, and could prevent all spilling here.
         settings.setdefault("hash_seed", self._reactor.config.hash_seed)  # Clusters of 0.2.0 have stored none.
+        # A cluster must not stay unencrypted for ever because its first head was once started with --no-tls.
+        encrypts = self._reactor.config.encrypt_links
+        if self._spec.head and settings.get("encrypt_links") != encrypts:
+            settings["encrypt_links"] = encrypts
+            value = msgspec.msgpack.encode((cluster_id, settings))
+            with self._services.locked():
+                self._gcs.command(KvPut(CLUSTER, b"id", value, True), lambda result: None)
         config = config_from({}, {**settings_of_cluster(settings), **self._spec.config})
         with self._services.locked():
             self._info.cluster_id = self._reactor.cluster_id = cluster_id

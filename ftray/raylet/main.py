@@ -94,6 +94,7 @@ def run() -> int:
     """Runs a node; returns the process's exit code."""
     gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
     from ftray.raylet.node import Node
+    from ftray.session.own_address import is_loopback
     from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
     from ftray.session.terminal import leave_terminal
     from ftray.wire.tls_setting import TLS_DIR_VARIABLE
@@ -108,6 +109,8 @@ def run() -> int:
             os.environ[TLS_DIR_VARIABLE] = tls_dir  # For workers, jobs and the dashboard.
         else:
             os.environ.pop(TLS_DIR_VARIABLE, None)
+        if not spec.of_driver and not (spec.host and is_loopback(spec.host)):
+            import ftray.wire.tls_socket  # noqa: F401  Otherwise each worker would import it for its first link.
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         reply_failure(error)

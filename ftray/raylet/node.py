@@ -149,6 +149,7 @@ class Node:
             config, token, cluster_id, name="node", tls_dir=self._tls_dir, policy=self._on_internal_error
         )
         reactor.keyring.adopt(tokens)
+        reactor.session_dir = session_dir
         cleanups.append(reactor.close)
         services = self._services = Services(reactor)
 

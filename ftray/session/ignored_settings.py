@@ -66,7 +66,7 @@ RAY_VARIABLES = {
     "RAY_RUNTIME_ENV_IGNORE_GITIGNORE": "use FTRAY_RUNTIME_ENV_IGNORE_GITIGNORE",
     "RAY_TASK_MAX_RETRIES": "use FTRAY_TASK_MAX_RETRIES",
     "RAY_TMPDIR": "use FTRAY_SESSION_ROOT",
-    "RAY_USE_TLS": "use FTRAY_TLS_DIR",
+    "RAY_USE_TLS": "links between machines are encrypted by default, and FTRAY_TLS_DIR names your own certificates",
     "RAY_memory_monitor_refresh_ms": "the memory monitor has its own settings, such as FTRAY_MEMORY_THRESHOLD_PERCENT",
     "RAY_memory_usage_threshold": "use FTRAY_MEMORY_THRESHOLD_PERCENT",
     "RAY_object_spilling_directory": "use FTRAY_SPILL_DIRECTORY",

@@ -41,7 +41,7 @@ def fetch_store_fd(endpoint: str, tokens: TokenSource, cluster_id: bytes, timeou
         sock.settimeout(timeout_s)
         sock.connect(address)
         handshake = ClientHandshake(tokens, ROLE_CLIENT, cluster_id, system.urandom(NONCE_BYTES))
-        sock.sendall(handshake.hello)
+        sock.sendall(handshake.greet())
         while not handshake.done:
             data = sock.recv(256)
             if not data:

@@ -26,6 +26,7 @@ from functools import partial
 import msgspec
 
 from ftray import system
+from ftray.wire.channels import is_encrypted
 from ftray.wire.descriptors import receive_fds
 from ftray.wire.handshake import ACCEPTED, HANDED_OVER, NO_PROCESS, ROLE_HANDOVER
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -33,6 +34,8 @@ from ftray.wire.values import Message
 
 SOCKETS_MAX = 16
 """Sockets received per read."""
+_BEGINS_ANEW = 0
+"""Stands in place of the role of an encrypted connection, whose handshake the process repeats."""
 BUSY = "the process is not accepting connections"
 
 
@@ -123,15 +126,16 @@ class Handover:
                 self._send(opening.sock, link)
 
     def _send(self, sock: system.Socket, link: Link) -> None:
+        begins_anew = is_encrypted(link.sock)
         try:
-            system.send_fds(sock, [bytes([link.role])], [link.fd])
+            system.send_fds(sock, [bytes([_BEGINS_ANEW if begins_anew else link.role])], [link.fd])
         except BlockingIOError:
             self._reactor.drop(link, BUSY)
             return
         except OSError:
             self._refuse(link)
             return
-        if self._reactor.tls_dir:
+        if begins_anew:
             with contextlib.suppress(OSError):  # The process notices too.
                 link.sock.send(bytes([HANDED_OVER]))
         self._reactor.detach(link)
@@ -194,8 +198,8 @@ class Arrivals:
         if not roles:
             self._reactor.unwatch(sock.fileno())
         for role, fd in zip(roles, fds):
-            if self._reactor.tls_dir:
-                self._reactor.authenticate(system.Socket(fileno=fd), self._accept_secured)
+            if role == _BEGINS_ANEW:
+                self._reactor.authenticate(system.Socket(fileno=fd), self._accept_secured, begins_with_tls=True)
             else:
                 self._reactor.adopt(system.Socket(fileno=fd), role, self._accept)
         for fd in fds[len(roles) :]:

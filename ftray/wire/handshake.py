@@ -1,25 +1,31 @@
-"""The handshake that authenticates every connection.
+"""The handshake that authenticates every connection, and decides whether it is encrypted.
 
 Role: pure state machines of both sides; bytes in, bytes out. All fields have a fixed size, so nothing is parsed before
 the peer has proved that it knows the cluster token:
 
-    client -> server   magic(4) version(u16) role(u8) for_process(u8) cluster(16) nonce(32)              56 bytes
-    server -> client   status(u8) version(u16) python_minor(u8) nonce(32) proof(32)                      68 bytes
+    client -> server   magic(4) format(u16) release(16) role(u8) for_process(u8) cluster(16) ports(4) nonce(32)
+    server -> client   status(u8) format(u16) python_minor(u8) nonce(32) proof(32)
     client -> server   proof(32), and the worker id (16) if the target is a process of the listening node
     server -> client   status(u8), in that case sent by the process once it has the socket (`handover.py`)
 
-Each proof is HMAC-SHA256(token, direction + both nonces + role + cluster), so it cannot be reflected or replayed.
-Comparison takes constant time. A cluster id of zeros matches any cluster (the CLI's first call).
+Each proof is HMAC-SHA256(token, direction + the client's hello + the server's nonce + binding), so it cannot be
+reflected or replayed. The *binding* identifies the server's certificate, and is empty without TLS. A relay that ends
+TLS has another certificate, so each side refuses the other's proof. A cluster id of zeros matches any cluster.
+
+The server decides on encryption. It answers a plain hello with START_TLS, and the handshake begins again inside a TLS
+session on the same connection. It goes on in the clear only if its cluster does not encrypt, or if both sides see the
+same two `ports` of one machine, so that no relay or tunnel lies between them. Nobody can forge that, since the proofs
+cover the hello. With certificates of the user's own, TLS begins before the first hello.
 
 A server accepts several tokens (`tokens.py`). The end of the client's nonce is an HMAC of its start, from which the
 server learns which one the client uses. If that is none of them, the server proves the one that it uses itself, and the
 client answers with that if it has it.
 
-With TLS this runs inside the session. A node then answers HANDED_OVER for one of its processes, and both handshakes are
-repeated with that process. A listener tells a peer that differs from it in the use of TLS so, in the clear.
+Rule: a cluster runs one release. The hello up to the release, and the refusal WRONG_VERSION, which has the server's
+release in place of its nonce, keep their form, so that any two releases can tell the user what differs.
 
-Rejected: sending the token (a fake listener on a stale socket path would learn it); TLS as the only option (`init()` on
-a laptop would need a certificate); MessagePack here (a parser before authentication).
+Rejected: sending the token (a fake listener on a stale socket path would learn it); a certificate authority (its files
+must be copied, and expire); MessagePack here (a parser before authentication).
 """
 
 from __future__ import annotations
@@ -30,15 +36,19 @@ import sys
 from collections.abc import Callable
 from struct import Struct
 
-from ftray.config import PROTOCOL_VERSION
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError, TlsError
 from ftray.ids import WORKER_ID_BYTES
-from ftray.wire.releases import too_old
+from ftray.wire.text import visible
 from ftray.wire.tokens import VIEWER_REFUSAL, Tokens, is_viewer_token, issued_in
 
 MAGIC = b"FTRY"
 ANY_CLUSTER = bytes(16)
-HELLO = Struct("<4sHBB16s32s")
+FORMAT = 3
+"""The version of the handshake's own layout."""
+RELEASE: bytes = sys.modules["ftray"].VERSION.encode()
+HELLO = Struct("<4sH16sBB16s4s32s")
+_HELLO_START = Struct("<4sH16s")
+NO_PORTS = bytes(4)
 CHALLENGE = Struct("<BHB32s32s")
 PROOF_BYTES = 32
 NONCE_BYTES = 32
@@ -56,6 +66,7 @@ HANDED_OVER = 5
 TLS_REQUIRED = 6
 NO_TLS = 7
 NOT_FOR_VIEWERS = 8
+START_TLS = 9
 _TLS_HANDSHAKE = b"\x16"
 
 ROLE_CLIENT = 1
@@ -95,13 +106,19 @@ class NoProcessError(ProtocolError):
     """The node has no such process (any more)."""
 
 
-class HandedOverError(ProtocolError):
-    """The node has passed the connection to the process, which expects a new TLS session."""
-
-
 def refusal_of(status: int) -> bytes:
-    """A server's first reply, if it refuses."""
-    return CHALLENGE.pack(status, PROTOCOL_VERSION, 0, bytes(32), bytes(32))
+    """A server's first reply, if it does not go on with this hello."""
+    return CHALLENGE.pack(status, FORMAT, 0, RELEASE, bytes(32))
+
+
+def release_mismatch(other: str, release: bytes) -> str:
+    """Why this process cannot work with `other`. Releases before 0.4.0 do not state their `release`."""
+    stated = visible(release.rstrip(b"\0").decode("ascii", "replace")) or "0.3.0 or earlier"
+    return (
+        f"{other} runs ftray {stated}, but this process runs {RELEASE.decode()}, and a cluster runs one release. "
+        "Install the cluster's release here. To upgrade the cluster instead, stop all its heads and nodes, install "
+        "the new release on them, and start them again"
+    )
 
 
 def cluster_id_of(token: bytes) -> bytes:
@@ -132,21 +149,17 @@ def is_token_of(token: bytes, cluster_id: bytes) -> bool:
 
 
 def python_mismatch(this: str, other: str, minor: int) -> str:
-    """Why `this` process cannot work with `other`, or ''. `minor` is 0 if it is too old to state it."""
+    """Why `this` process cannot work with `other`, or ''."""
     if minor == PYTHON_MINOR:
         return ""
-    if not minor:
-        return too_old(other)
     return (
         f"{this} runs Python 3.{PYTHON_MINOR}, but {other} runs Python 3.{minor}, and functions cannot be sent between "
         f"minor versions. Use Python 3.{minor} here, or stop all heads and nodes and start them with the same version"
     )
 
 
-def _proof(
-    token: bytes, direction: bytes, client_nonce: bytes, server_nonce: bytes, role: int, cluster: bytes
-) -> bytes:
-    return hmac.digest(token, direction + client_nonce + server_nonce + bytes([role]) + cluster, hashlib.sha256)
+def _proof(token: bytes, direction: bytes, transcript: bytes) -> bytes:
+    return hmac.digest(token, direction + transcript, hashlib.sha256)
 
 
 def _with_hint(nonce: bytes, token: bytes) -> bytes:
@@ -170,77 +183,77 @@ cluster_id_of(bytes(32))
 
 
 class ClientHandshake:
-    """The connecting side. Send `hello`, then feed received bytes until `done`; `receive` returns the bytes to send.
+    """The connecting side. Send what `greet` returns, then feed received bytes until `done`. `receive` returns the
+    bytes to send. If `starts_tls` is true after that call, they are the first of a new TLS session.
 
     `process` is the id of the worker or driver to which a node should pass the connection, if any. `receive` raises
-    AuthenticationError, ProtocolVersionError, NoProcessError, HandedOverError or ProtocolError.
+    AuthenticationError, ProtocolVersionError, NoProcessError or ProtocolError.
     """
 
     __slots__ = (
-        "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_awaits_verdict", "done", "hello",
-        "python_minor", "rest", "_source",
+        "_buffer", "_cluster", "_hello", "_nonce", "_process", "_role", "_source", "_token", "done", "has_proved",
+        "python_minor", "rest", "starts_tls",
     )  # fmt: skip
 
     def __init__(self, tokens: TokenSource, role: int, cluster: bytes, nonce: bytes, process: bytes = b"") -> None:
         self._source = tokens
-        self._token = _read(tokens).in_use
-        nonce = _with_hint(nonce, self._token)
         self._role = role
         self._cluster = cluster
-        self._nonce = nonce
         self._process = process
-        self.hello = HELLO.pack(MAGIC, PROTOCOL_VERSION, role, bool(process), cluster, nonce)
+        self._nonce = nonce
         self._buffer = b""
-        self._awaits_verdict = False
+        self.has_proved = False
+        self.starts_tls = False
         self.python_minor = 0
         self.done = False
         self.rest = b""
 
-    def receive(self, data: bytes) -> bytes:
+    def greet(self, ports: bytes = NO_PORTS) -> bytes:
+        """Returns the hello. `ports` are those of the connection, if this side sees both its ends on one machine."""
+        self._token = _read(self._source).in_use
+        self._nonce = _with_hint(self._nonce, self._token)
+        for_process = bool(self._process)
+        self._hello = HELLO.pack(MAGIC, FORMAT, RELEASE, self._role, for_process, self._cluster, ports, self._nonce)
+        return self._hello
+
+    def _begin_with_tls(self) -> bytes:
+        self._nonce = _proof(self._token, b"nonce", self._nonce)
+        self._buffer = b""
+        self.has_proved = False
+        self.starts_tls = True
+        return self.greet()
+
+    def receive(self, data: bytes, binding: bytes = b"") -> bytes:
         self._buffer += data
+        self.starts_tls = False
         out = b""
-        if not self._awaits_verdict:
+        if not self.has_proved:
             if len(self._buffer) < CHALLENGE.size:
-                # A refusal is one status byte followed by the version and zeros: the same size, so just wait.
                 return b""
-            status, version, self.python_minor, server_nonce, proof = CHALLENGE.unpack_from(self._buffer)
+            status, form, self.python_minor, server_nonce, proof = CHALLENGE.unpack_from(self._buffer)
             self._buffer = self._buffer[CHALLENGE.size :]
-            if status == WRONG_VERSION and version < PROTOCOL_VERSION:
-                raise ProtocolVersionError(too_old("the peer"))
-            if status == WRONG_VERSION:
-                raise ProtocolVersionError(
-                    f"the peer uses protocol version {version}, and this process {PROTOCOL_VERSION}: "
-                    "install the same ftray version on both"
-                )
-            if status == WRONG_CLUSTER:
-                raise AuthenticationError(OTHER_CLUSTER)
-            if status == NOT_FOR_VIEWERS:
-                raise AuthenticationError(VIEWER_REFUSAL)
-            if status == TLS_REQUIRED:
-                raise TlsError(
-                    "it uses TLS, but this side does not: give --tls-dir, or set FTRAY_TLS_DIR, to a copy of the "
-                    "cluster's TLS folder"
-                )
+            if status == START_TLS and not binding:
+                return self._begin_with_tls()
             if status != ACCEPTED:
-                raise ProtocolError("the peer does not use ftray's protocol")
-            token = self._proven_token(server_nonce, proof)
-            out = _proof(token, b"client", self._nonce, server_nonce, self._role, self._cluster) + self._process
-            self._awaits_verdict = True
+                raise _refusal_error(status, form, server_nonce)
+            transcript = self._hello + server_nonce + binding
+            token = self._proven_token(transcript, proof)
+            out = _proof(token, b"client", transcript) + self._process
+            self.has_proved = True
         if self._buffer:
             if self._buffer[0] == NO_PROCESS:
                 raise NoProcessError("its node reports that it has exited")
             if self._buffer[0] == HANDED_OVER:
-                raise HandedOverError("its node expects a TLS session")
+                return self._begin_with_tls()
             if self._buffer[0] != ACCEPTED:
                 raise AuthenticationError("the cluster token was refused")
             self.done = True
             self.rest = self._buffer[1:]
         return out
 
-    def _proven_token(self, server_nonce: bytes, proof: bytes) -> bytes:
+    def _proven_token(self, transcript: bytes, proof: bytes) -> bytes:
         def matches(token: bytes) -> bool:
-            expected = _proof(token, b"server", self._nonce, server_nonce, self._role, self._cluster)
-            return hmac.compare_digest(expected, proof)
+            return hmac.compare_digest(_proof(token, b"server", transcript), proof)
 
         if matches(self._token):
             return self._token
@@ -248,75 +261,69 @@ class ClientHandshake:
             return token
         if is_viewer_token(self._token):
             raise AuthenticationError(
-                "the viewer token does not match, or the node's release has none: ask for the present one, which "
-                "`ftray token show --viewer` prints"
+                "the viewer token does not match: ask for the present one, which `ftray token show --viewer` prints"
             )
         raise AuthenticationError(TOKEN_MISMATCH)
 
 
-class ServerHandshake:
-    """The accepting side. `receive` takes received bytes and returns the bytes to send.
+def _refusal_error(status: int, form: int, release: bytes) -> Exception:
+    if status == WRONG_VERSION or (status == TLS_REQUIRED and form != FORMAT):
+        return ProtocolVersionError(release_mismatch("the cluster", release))
+    if status == WRONG_CLUSTER:
+        return AuthenticationError(OTHER_CLUSTER)
+    if status == NOT_FOR_VIEWERS:
+        return AuthenticationError(VIEWER_REFUSAL)
+    if status == TLS_REQUIRED:
+        return TlsError(
+            "it uses TLS with certificates of its own, but this side has none: give --tls-dir, or set FTRAY_TLS_DIR, "
+            "to a copy of the cluster's TLS folder"
+        )
+    return ProtocolError("the peer does not use ftray's protocol")
 
-    Raises AuthenticationError or ProtocolError; then send `refusal` before closing. Only a fixed number of bytes is
-    parsed before the peer has authenticated.
+
+class ServerHandshake:
+    """The accepting side. `receive` takes received bytes and returns the bytes to send. If `starts_tls` is true after
+    that call, a TLS session begins after these bytes.
+
+    With `ports`, a link stays plain only if the client names the same ones, and they are not NO_PORTS. `receive` raises
+    AuthenticationError, ProtocolVersionError or ProtocolError; then send `refusal` before closing.
     """
 
     __slots__ = (
-        "_buffer", "_cluster", "_hello", "_nonce", "_process_bytes", "_source", "done", "process", "refusal", "rest",
-        "role", "token",
+        "_buffer", "_cluster", "_nonce", "_ports", "_process_bytes", "_source", "_transcript", "done", "process",
+        "refusal", "rest", "role", "starts_tls", "token",
     )  # fmt: skip
 
-    def __init__(self, tokens: TokenSource, cluster: bytes, nonce: bytes) -> None:
+    def __init__(self, tokens: TokenSource, cluster: bytes, nonce: bytes, ports: bytes | None = None) -> None:
         self._source = tokens
         self.token = b""
         """The token that the client must prove."""
         self._cluster = cluster
         self._nonce = nonce
+        self._ports = ports
         self._buffer = b""
-        self._hello: tuple[bytes, bytes] | None = None
+        self._transcript = b""
         self._process_bytes = 0
         self.role = 0
         self.process = b""
         """The local process that the connection is for, which sends the last reply. Empty for the node itself."""
+        self.starts_tls = False
         self.done = False
         self.rest = b""
         self.refusal = b""
 
-    def receive(self, data: bytes) -> bytes:
+    def receive(self, data: bytes, binding: bytes = b"") -> bytes:
         self._buffer += data
+        self.starts_tls = False
         out = b""
-        if self._hello is None:
-            if self._buffer.startswith(_TLS_HANDSHAKE):
-                self.refusal = refusal_of(NO_TLS)
-                raise ProtocolError("a peer connected with TLS, which this node does not use (wrong magic)")
-            if self._buffer[:4] != MAGIC[: len(self._buffer)]:
-                raise ProtocolError("the peer does not use ftray's protocol (wrong magic)")
+        if not self._transcript:
+            self._check_start()
             if len(self._buffer) < HELLO.size:
                 return b""
-            _, version, role, for_process, cluster, client_nonce = HELLO.unpack_from(self._buffer)
-            self._buffer = self._buffer[HELLO.size :]
-            if version != PROTOCOL_VERSION:
-                self.refusal = refusal_of(WRONG_VERSION)
-                raise ProtocolVersionError(
-                    f"a peer uses protocol version {version}, and this process {PROTOCOL_VERSION}"
-                )
-            if cluster not in (ANY_CLUSTER, self._cluster):
-                self.refusal = refusal_of(WRONG_CLUSTER)
-                raise AuthenticationError("a peer belongs to a different cluster")
-            self.token = _hinted_token(_read(self._source), client_nonce)
-            if is_viewer_token(self.token) and (for_process or role not in VIEWER_ROLES):
-                self.refusal = refusal_of(NOT_FOR_VIEWERS)
-                raise AuthenticationError("a peer has only the viewer token")
-            self.role = role
-            self._process_bytes = WORKER_ID_BYTES if for_process else 0
-            self._hello = (client_nonce, cluster)
-            proof = _proof(self.token, b"server", client_nonce, self._nonce, role, cluster)
-            out = CHALLENGE.pack(ACCEPTED, PROTOCOL_VERSION, PYTHON_MINOR, self._nonce, proof)
+            out = self._answer_hello(binding)
         end = PROOF_BYTES + self._process_bytes
         if len(self._buffer) >= end:
-            client_nonce, cluster = self._hello
-            expected = _proof(self.token, b"client", client_nonce, self._nonce, self.role, cluster)
-            if not hmac.compare_digest(expected, self._buffer[:PROOF_BYTES]):
+            if not hmac.compare_digest(_proof(self.token, b"client", self._transcript), self._buffer[:PROOF_BYTES]):
                 self.refusal = bytes([WRONG_TOKEN])
                 raise AuthenticationError("a peer has the wrong cluster token")
             self.process = self._buffer[PROOF_BYTES:end]
@@ -326,3 +333,36 @@ class ServerHandshake:
             if not self.process:
                 out += bytes([ACCEPTED])
         return out
+
+    def _check_start(self) -> None:
+        """Refuses another protocol or release as soon as it shows, since its hello may be shorter."""
+        if self._buffer.startswith(_TLS_HANDSHAKE):
+            self.refusal = refusal_of(NO_TLS)
+            raise ProtocolError("a peer connected with a TLS folder, which this node does not have (wrong magic)")
+        if self._buffer[:4] != MAGIC[: len(self._buffer)]:
+            raise ProtocolError("the peer does not use ftray's protocol (wrong magic)")
+        if len(self._buffer) >= _HELLO_START.size:
+            _, form, release = _HELLO_START.unpack_from(self._buffer)
+            if (form, release.rstrip(b"\0")) != (FORMAT, RELEASE):
+                self.refusal = refusal_of(WRONG_VERSION)
+                raise ProtocolVersionError(release_mismatch("a peer", release if form >= FORMAT else b""))
+
+    def _answer_hello(self, binding: bytes) -> bytes:
+        hello, self._buffer = self._buffer[: HELLO.size], self._buffer[HELLO.size :]
+        role, for_process, cluster, ports, client_nonce = HELLO.unpack(hello)[3:]
+        if cluster not in (ANY_CLUSTER, self._cluster):
+            self.refusal = refusal_of(WRONG_CLUSTER)
+            raise AuthenticationError("a peer belongs to a different cluster")
+        if not binding and self._ports is not None and (ports == NO_PORTS or ports != self._ports):
+            self._buffer = b""  # Nothing that came in the clear may count as a part of the session.
+            self.starts_tls = True
+            return refusal_of(START_TLS)
+        self.token = _hinted_token(_read(self._source), client_nonce)
+        if is_viewer_token(self.token) and (for_process or role not in VIEWER_ROLES):
+            self.refusal = refusal_of(NOT_FOR_VIEWERS)
+            raise AuthenticationError("a peer has only the viewer token")
+        self.role = role
+        self._process_bytes = WORKER_ID_BYTES if for_process else 0
+        self._transcript = hello + self._nonce + binding
+        proof = _proof(self.token, b"server", self._transcript)
+        return CHALLENGE.pack(ACCEPTED, FORMAT, PYTHON_MINOR, self._nonce, proof)

@@ -33,6 +33,7 @@ from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersion
 from ftray.portability.platforms import READABLE, WRITABLE
 from ftray.wire import tcp
 from ftray.wire.busy_poll import BusyPoller
+from ftray.wire.channels import advance, local_ports, with_tls
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import AF_UNIX, tcp_endpoint
 from ftray.wire.endpoints import parse_endpoint as parse_endpoint
@@ -45,7 +46,6 @@ from ftray.wire.handshake import (
     ROLE_PEER,
     ROLE_TASK,
     ClientHandshake,
-    HandedOverError,
     NoProcessError,
     ServerHandshake,
 )
@@ -137,7 +137,7 @@ class Link:
         self.reached = False
         """The peer's kernel accepted the connection, which it also does for a stopped process."""
         self.python_minor = 0
-        """The listener's Python minor version on an open link; 0 if it did not state it."""
+        """The listener's Python minor version, on an open link."""
         self.refused = False
         """The last attempt to connect proved that nothing listens there: a TCP reset, a dead unix socket, or a node
         that has no such process. ICMP errors and timeouts prove nothing."""
@@ -262,7 +262,8 @@ class Reactor:
     """Multiplexes links, listeners, other descriptors and timers.
 
     `accept_handler(link)` picks the handler of an authenticated incoming link by its role. With a `tls_dir`, all TCP
-    links use TLS. Without `opened`, it has no descriptors until `open` is called. `policy` takes internal errors.
+    links use those certificates. Without `opened`, it has no descriptors until `open` is called. `policy` takes
+    internal errors.
     """
 
     def __init__(
@@ -278,6 +279,8 @@ class Reactor:
     ) -> None:
         self._policy = policy
         self.tls_dir = tls_dir
+        self.session_dir = ""
+        """The folder of the node whose certificate this process shows, if it has no `tls_dir`."""
         self._tls_quiet_until_ms = float("-inf")
         self.config = config
         self.keyring = Keyring(token)
@@ -515,17 +518,9 @@ class Reactor:
                 return
             self._stop_connecting(link)
             self._configure(sock, link.role)
-            self._start_handshake(link, self.secured(sock, server_side=False))
+            self._start_handshake(link, with_tls(sock, self.tls_dir) if self.tls_dir else sock)
         except OSError as error:
             self._on_connect_failed(link, error)
-
-    def secured(self, sock: system.Socket, server_side: bool) -> Any:
-        """The socket to use in place of a new connection's: a `TlsSocket` if it needs one."""
-        if not self.tls_dir or sock.family == AF_UNIX:
-            return sock
-        from ftray.wire.tls_socket import TlsSocket
-
-        return TlsSocket(sock, self.tls_dir, server_side)
 
     def _on_tls_failed(self, link: Link, error: Exception) -> None:
         """A link that is being dialled keeps its messages and backs off, since the certificates may be renewed."""
@@ -568,7 +563,7 @@ class Reactor:
         if link.on_failed is None:
             self._watch_handshake(link)
         try:
-            sock.send(link.handshake.hello)
+            sock.send(link.handshake.greet(local_ports(sock, server_side=False)))
         except TlsError as error:
             self._on_tls_failed(link, error)
         except OSError:
@@ -602,16 +597,24 @@ class Reactor:
             self._accept_failing = False
             self.authenticate(conn, accept_handler)
 
-    def authenticate(self, conn: system.Socket, accept_handler: Callable[[Link], Handler | None]) -> None:
+    def authenticate(
+        self, conn: system.Socket, accept_handler: Callable[[Link], Handler | None], begins_with_tls: bool = False
+    ) -> None:
         """Takes over an accepted connection whose handshake has not begun."""
+        sock = conn
+        ports = None
         try:
             if conn.family != AF_UNIX:
                 conn.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            link = self._incoming(conn, self.secured(conn, server_side=True), 0)
-        except (OSError, TlsError) as error:
+                if begins_with_tls or self.tls_dir:
+                    sock = with_tls(conn, self.tls_dir, self.session_dir)
+                elif self.config.encrypt_links:
+                    ports = local_ports(conn, server_side=True)
+            link = self._incoming(conn, sock, 0)
+        except OSError as error:
             self._reject(conn, error)
             return
-        link.handshake = ServerHandshake(self.keyring.read, self.cluster_id, self.draw(NONCE_BYTES))
+        link.handshake = ServerHandshake(self.keyring.read, self.cluster_id, self.draw(NONCE_BYTES), ports)
         link.accept_handler = accept_handler
         self._watch_handshake(link)
         if (oldest := self.unauthenticated.add(link)) is not None:
@@ -698,23 +701,16 @@ class Reactor:
         handshake = link.handshake
         assert handshake is not None
         try:
-            answer = handshake.receive(data)
+            link.sock = advance(handshake, link.sock, data, self.tls_dir, self.session_dir)
         except NoProcessError as error:
             link.refused = True
             self._on_connection_lost(link, str(error))
             return b""
-        except HandedOverError:
-            if not self.tls_dir:
-                raise
-            link.sock.restart()
-            handshake = link.handshake = self._client_handshake(link)
-            answer = handshake.hello
-        if answer:
-            try:
-                link.sock.send(answer)  # at most 100 bytes into an empty buffer
-            except OSError as error:
-                self._on_connection_lost(link, f"write failed: {error}")
-                return b""
+        except (TlsError, ProtocolError, ProtocolVersionError, AuthenticationError):
+            raise
+        except OSError as error:
+            self._on_connection_lost(link, f"write failed: {error}")
+            return b""
         if not handshake.done:
             return b""
         link.handshake = link.on_failed = None

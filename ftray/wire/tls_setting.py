@@ -1,6 +1,6 @@
-"""The one option that turns TLS on: a folder of certificates.
+"""The option that names a folder with certificates of the user's own.
 
-Role: shell. It does not import `ssl`; `tls_folder.py` and `tls_socket.py` are loaded only if there is a folder.
+Role: shell. It does not import `ssl`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,6 @@ CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
 
 
 def tls_dir_of(session: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ) -> str:
-    """The absolute path of FTRAY_TLS_DIR, or else the folder of a local node's session; '' without TLS."""
+    """The absolute path of FTRAY_TLS_DIR, or else the folder of a local node's session; '' without one."""
     given = environ.get(TLS_DIR_VARIABLE, "")
     return os.path.abspath(given) if given.strip() else str((session or {}).get("tls_dir", ""))

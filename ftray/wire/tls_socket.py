@@ -21,6 +21,7 @@ from typing import Any
 
 from ftray import system
 from ftray.exceptions import ProtocolError, TlsError
+from ftray.wire import tls_throwaway
 from ftray.wire.handshake import MAGIC, NO_TLS, TLS_REQUIRED, refusal_of
 from ftray.wire.tls_folder import RENEW, reason_of, tls_folder, verification_failure
 
@@ -29,24 +30,26 @@ BATCH_BYTES = 7 * RECORD_BYTES
 """Encrypted or read at a time. Below malloc's mmap threshold."""
 _ALERT = 0x15
 _HANDSHAKE = 0x16
+_BY_AUTHORITY = b"authority"
 
 
 class TlsSocket:
     """Wraps a connected socket; other attributes are the socket's. Calls raise OSError as on that socket, TlsError if
-    a certificate is refused or only one side uses TLS, and ProtocolError if the peer is something else."""
+    a certificate is refused or only one side has a TLS folder, and ProtocolError if the peer is something else.
 
-    encrypted = True
+    With a `folder`, its CA vouches for both sides. Without one, the server shows the throwaway certificate in its
+    `session_dir`, which is None for a client. The client must then check the `binding`, or give it as `pinned`.
+    """
 
-    def __init__(self, sock: system.Socket, folder: str, server_side: bool) -> None:
-        self._sock = sock
+    def __init__(self, sock: system.Socket, folder: str, session_dir: str | None = None, pinned: bytes = b"") -> None:
+        self.plain = sock
+        self.binding = _BY_AUTHORITY if folder else pinned
+        """Identifies the server's certificate, once the TLS handshake has ended."""
         self._folder = folder
-        self._server_side = server_side
+        self._session_dir = session_dir
+        self._server_side = session_dir is not None
         self._lock = system.Lock()
         """A link that moves between reactors is briefly used by two threads, and OpenSSL runs without the GIL."""
-        self.restart()
-
-    def restart(self) -> None:
-        """Forgets the session; the next call begins a new one on the same connection."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session: Any = None
         self._heard = self._established = False
@@ -59,7 +62,7 @@ class TlsSocket:
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("send", "recv")):  # They would bypass the encryption.
             raise AttributeError(name)
-        return getattr(self._sock, name)
+        return getattr(self.plain, name)
 
     @property
     def buffered(self) -> bool:
@@ -83,7 +86,7 @@ class TlsSocket:
                     self._unsent = self._outgoing.read()
                     self._uncounted = end - sent
                 try:
-                    count = self._sock.send(self._unsent)
+                    count = self.plain.send(self._unsent)
                 except BlockingIOError:
                     if sent:
                         break
@@ -141,7 +144,7 @@ class TlsSocket:
 
     def _fill(self, size_bytes: int) -> bool:
         """Reads the socket once; False at its end. Raises BlockingIOError until the handshake is over."""
-        data = self._sock.recv(size_bytes)
+        data = self.plain.recv(size_bytes)
         if not data:
             return False
         self._incoming.write(data)
@@ -159,22 +162,37 @@ class TlsSocket:
             return
         if self._server_side and first == MAGIC[0]:
             with contextlib.suppress(OSError):
-                self._sock.send(refusal_of(TLS_REQUIRED))
+                self.plain.send(refusal_of(TLS_REQUIRED))
             raise TlsError("a peer connected without TLS")
         if not self._server_side and first == NO_TLS:
             raise TlsError(
-                f"it does not use TLS, but this side does (with {self._folder}): give --tls-dir or FTRAY_TLS_DIR on "
-                "all machines of a cluster, or on none"
+                f"it does not use TLS with certificates of its own, but this side does (with {self._folder}): give "
+                "--tls-dir or FTRAY_TLS_DIR on all machines of a cluster, or on none"
             )
         raise ProtocolError("the peer uses neither TLS nor ftray's protocol")
 
+    def _context(self) -> ssl.SSLContext:
+        if self._folder:
+            contexts = tls_folder(self._folder).contexts()
+            return contexts.server if self._server_side else contexts.client
+        if self._session_dir is None:
+            return tls_throwaway.client_context()
+        context, self.binding = tls_throwaway.server_context(self._session_dir)
+        return context
+
+    def _bind_to_server(self) -> None:
+        seen = tls_throwaway.binding_for(self._session.getpeercert(binary_form=True))
+        if self.binding not in (b"", seen):
+            raise TlsError("its certificate has changed within one connection: something between the two ends TLS")
+        self.binding = seen
+
     def _shake_hands(self) -> None:
         if self._session is None:
-            contexts = tls_folder(self._folder).contexts()
-            context = contexts.server if self._server_side else contexts.client
-            self._session = context.wrap_bio(self._incoming, self._outgoing, self._server_side)
+            self._session = self._context().wrap_bio(self._incoming, self._outgoing, self._server_side)
         try:
             self._session.do_handshake()
+            if not self._folder and not self._server_side:
+                self._bind_to_server()
             self._established = True
             if self._held:
                 self._session.write(self._held)
@@ -182,12 +200,12 @@ class TlsSocket:
             pass
         except ssl.SSLError as error:
             with contextlib.suppress(OSError):
-                self._sock.send(self._outgoing.read())  # The alert tells the peer why.
+                self.plain.send(self._outgoing.read())  # The alert tells the peer why.
             raise self._failure(error) from None
         flight = self._outgoing.read()
         while flight:  # A few kilobytes into an empty buffer.
             try:
-                flight = flight[self._sock.send(flight) :]
+                flight = flight[self.plain.send(flight) :]
             except BlockingIOError:
                 raise OSError(errno.EMSGSIZE, "the TLS handshake does not fit the socket's buffer") from None
 

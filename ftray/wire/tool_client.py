@@ -13,6 +13,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.exceptions import FtrayError, ProtocolError, TlsError
 from ftray.wire import tcp
+from ftray.wire.channels import advance, local_ports, with_tls
 from ftray.wire.connector import connect_blocking
 from ftray.wire.endpoints import AF_UNIX, parse_endpoint
 from ftray.wire.frames import FrameDecoder, encode_frame
@@ -59,7 +60,6 @@ class ToolClient:
         tls_dir = "" if local else tls_dir_of() if tls_dir is None else tls_dir
         if tls_dir:
             from ftray.wire.tls_folder import tls_folder
-            from ftray.wire.tls_socket import TlsSocket
 
             tls_folder(tls_dir).contexts()
         self._socket: Any = system.Socket(family) if local else connect_blocking(address[0], address[1], timeout_s)
@@ -70,11 +70,11 @@ class ToolClient:
             else:
                 tcp.configure(self._socket, ROLE_TOOL)
             if tls_dir:
-                self._socket = TlsSocket(self._socket, tls_dir, server_side=False)
+                self._socket = with_tls(self._socket, tls_dir)
             handshake = ClientHandshake(token, role, cluster, system.urandom(NONCE_BYTES))
-            self._socket.sendall(handshake.hello)
+            self._socket.sendall(handshake.greet(local_ports(self._socket, server_side=False)))
             while not handshake.done:
-                self._socket.sendall(handshake.receive(self._receive()))
+                self._socket = advance(handshake, self._socket, self._receive(), tls_dir)
         except TlsError as error:
             self._socket.close()
             raise TlsError(f"no secure connection to {endpoint.removeprefix('tcp:')}: {error}") from None

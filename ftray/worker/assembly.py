@@ -37,7 +37,7 @@ log = logging.getLogger("ftray.worker")
 
 def assemble(runtime: Runtime, session_dir: str, log_sink: LogSink = None, trace_sink: TraceSink = None) -> Core:
     """Creates the components of a driver or worker, without connecting."""
-    runtime.reactor.keyring.session_dir = session_dir
+    runtime.reactor.session_dir = runtime.reactor.keyring.session_dir = session_dir
     client = GcsClient(runtime.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], b"")
     core = Core(runtime, GcsAccess(runtime.reactor, client), log_sink=log_sink, trace_sink=trace_sink)
     add_submission(core)

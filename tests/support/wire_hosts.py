@@ -122,7 +122,7 @@ class RawPeer:
 
     def authenticate(self, server: Reactor, token: bytes = TOKEN, role: int = ROLE_CLIENT) -> None:
         handshake = ClientHandshake(token, role, CLUSTER, os.urandom(32))
-        self.send(handshake.hello)
+        self.send(handshake.greet())
         settle(server)
         self.send(handshake.receive(self.receive()))
         settle(server)

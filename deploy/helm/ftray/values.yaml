@@ -12,7 +12,9 @@ token:
   key: token
 
 tls:
-  # A Secret with ca.crt, tls.crt and tls.key. It turns TLS on between all pods and for HTTP.
+  # Links between pods are encrypted, with nothing but the token. false turns that off.
+  enabled: true
+  # A Secret with certificates of your own: ca.crt, tls.crt and tls.key. The dashboard then serves HTTPS.
   existingSecret: ""
 
 # How long a terminating pod may take to move its work and objects away. On spot machines it is cut to the cloud's notice.

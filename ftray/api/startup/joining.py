@@ -256,7 +256,8 @@ def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
             logging.getLogger("ftray").warning("%s", warning)
     elif wanted and any(each.startswith("tcp:") for each in info.get("gcs_endpoints", ())):
         raise TlsError(
-            "FTRAY_TLS_DIR is set, but the cluster does not use TLS: start its nodes with --tls-dir, or unset it"
+            "FTRAY_TLS_DIR is set, but the cluster does not use TLS with certificates of its own: start its nodes "
+            "with --tls-dir, or unset it"
         )
     return folder
 

@@ -32,6 +32,7 @@ from ftray.private_files import private_opener
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.session.launcher import python_command
+from ftray.wire.channels import is_encrypted
 from ftray.wire.endpoints import split_address
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -74,16 +75,12 @@ class Gateway:
         if link.tag is not None or not isinstance(message, ToolQuery) or message.what != admission.QUERY:
             raise ProtocolError("a client sends one request for admission, and nothing else")
         request = link.tag = msgspec.convert(message.arguments, Admission)
-        version = admission.own_version()
         if request.node_id == self._info.node_id:
             self._pass_on(link, request.secret)
         elif request.node_id:
             failed = partial(self._on_read_failed, link)
             found = partial(self._on_node_record, link)
             self._reads[link] = self._gcs.read(Table.NODES, request.node_id, found, on_error=failed)
-        elif request.version != version:
-            text = f"this program has ftray {request.version:.40}, but the cluster has {version}: install that here"
-            self._refuse(link, admission.WRONG_VERSION, text)
         else:
             try:
                 program = msgspec.msgpack.decode(payload, type=Program)
@@ -150,11 +147,12 @@ class Gateway:
 
     def _pass_on(self, link: Link, secret: bytes) -> None:
         lifeline = self._lifelines.get(secret)
+        kind = admission.ENCRYPTED if is_encrypted(link.sock) else admission.PLAIN
         if lifeline is None:
             self._refuse(link, admission.ENDED, self._endings.get(secret, "its proxy on the cluster has ended"))
         elif (sock := self._take_socket(link, admission.PASSED_ON)) is not None:
             with sock, contextlib.suppress(OSError):  # The proxy is stopped or exiting, and the client will try again.
-                socket.send_fds(lifeline, [b"\0"], [sock.fileno()])
+                socket.send_fds(lifeline, [kind], [sock.fileno()])
 
     async def _supervise(self, secret: bytes, process: subprocess.Popen[bytes]) -> None:
         """Waits for the proxy's last word, which is the reason for its exit. Closing the lifeline tells it to exit."""

@@ -24,6 +24,7 @@ from ftray.client.transport.dialling import START_TIMEOUT_S, receive
 from ftray.client.transport.messages import Ended, Frame, FrameReader, FromClient, value_bytes_max
 from ftray.client.transport.stream import Phase
 from ftray.exceptions import ProtocolError
+from ftray.wire.channels import with_tls
 from ftray.wire.text import shown
 from ftray.wire.threads import start_thread
 
@@ -86,16 +87,14 @@ class ClientConnection:
         with contextlib.suppress(ConnectionResetError):
             while (arrival := socket.recv_fds(self._lifeline, 1, 1))[0]:
                 for fd in arrival[1]:
-                    self.run_in_thread("greeting", self._greet, socket.socket(fileno=fd))
+                    self.run_in_thread("greeting", self._greet, socket.socket(fileno=fd), arrival[0])
         self.end("the node of its proxy has stopped")
 
-    def _greet(self, sock: Any) -> None:
+    def _greet(self, sock: Any, kind: bytes) -> None:
         try:
             sock.settimeout(START_TIMEOUT_S)
-            if tls_dir := self._start.node.get("tls_dir"):
-                from ftray.wire.tls_socket import TlsSocket
-
-                sock = TlsSocket(sock, tls_dir, server_side=True)
+            if kind == admission.ENCRYPTED:
+                sock = with_tls(sock, self._start.node.get("tls_dir", ""), self._start.node["session_dir"])
             secret = b""
             while len(secret) < admission.SECRET_BYTES and (data := receive(sock, admission.SECRET_BYTES)):
                 secret += data

@@ -27,6 +27,7 @@ from ftray.exceptions import (
     TlsError,
 )
 from ftray.token_variables import given_token
+from ftray.wire.channels import advance, binding_of, local_ports, with_tls
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_GATEWAY, ClientHandshake, python_mismatch
 from ftray.wire.messages import ToolQuery, ToolReply, decode, encode
@@ -128,16 +129,14 @@ class Dialler:
     def _dial(self, route: Route, program: bytes, meanwhile: Callable[[], object]) -> Any:
         plain = connect(route, self._token, self._tls_dir, STEP_TIMEOUT_S)
         try:
-            reply = self._ask(self._secured(plain), program)
+            reply, binding = self._ask(plain, program)
             if reply.code == admission.RELAYED:
-                reply = self._ask(self._secured(plain), program)
-            if reply.code == admission.WRONG_VERSION:
-                raise ProtocolVersionError(reply.error)
+                reply, binding = self._ask(plain, program)
             if reply.code == admission.ENDED:
                 raise ClientDisconnectedError(reply.error)
             if reply.code != admission.PASSED_ON:
                 raise ConnectionError(reply.error or "another node has the address of this session's node")
-            sock = self._secured(plain)
+            sock = with_tls(plain, self._tls_dir, pinned=binding) if binding else plain
             sock.sendall(self._secret)
             meanwhile()
             plain.settimeout(START_TIMEOUT_S if program else STEP_TIMEOUT_S)
@@ -148,39 +147,36 @@ class Dialler:
             raise
         return sock
 
-    def _secured(self, sock: Any) -> Any:
-        if not self._tls_dir:
-            return sock
-        from ftray.wire.tls_socket import TlsSocket
+    def _ask(self, plain: Any, program: bytes) -> tuple[ToolReply, bytes]:
+        """Authenticates, and asks for admission. The request travels with the proof, which saves a round trip.
 
-        return TlsSocket(sock, self._tls_dir, server_side=False)
-
-    def _ask(self, sock: Any, program: bytes) -> ToolReply:
-        """Authenticates, and asks for admission. The request travels with the proof, which saves a round trip."""
-        request = msgspec.structs.asdict(Admission(admission.own_version(), self._secret, self.node_id))
+        Returns the reply, and the binding of the node's certificate.
+        """
+        request = msgspec.structs.asdict(Admission(self._secret, self.node_id))
         frame = encode_frame(encode(ToolQuery(1, admission.QUERY, request)), len(program)) + program
         handshake = ClientHandshake(self._token, ROLE_GATEWAY, ANY_CLUSTER, system.urandom(NONCE_BYTES))
-        sock.sendall(handshake.hello)
+        sock = with_tls(plain, self._tls_dir) if self._tls_dir else plain
+        sock.sendall(handshake.greet(local_ports(plain, server_side=False)))
         while not handshake.done:
             if not (data := receive(sock)):
                 raise ConnectionError("the connection was closed before a head had answered")
-            if proof := handshake.receive(data):
+            sock = advance(handshake, sock, data, self._tls_dir)
+            if handshake.has_proved and frame:
                 if mismatch := python_mismatch("this program", "the cluster", handshake.python_minor):
                     raise ProtocolVersionError(mismatch)
-                sock.sendall(proof + frame)
+                sock.sendall(frame)
+                frame = b""
                 asked_s = system.monotonic()
         self.round_trip_s = system.monotonic() - asked_s
         decoder = FrameDecoder(admission.REQUEST_BYTES_MAX)
         frames = list(decoder.feed(handshake.rest))
         while not frames:
             if not (data := receive(sock)):
-                raise ConnectionError(
-                    f"the node takes no clients: it is stopping, or its ftray is older than {admission.own_version()}"
-                )
+                raise ConnectionError("the node takes no clients, because it is stopping")
             frames = list(decoder.feed(data))
         with contextlib.suppress(ValueError, msgspec.DecodeError):
             if isinstance(reply := decode(frames[0][0]), ToolReply):
-                return reply
+                return reply, binding_of(sock)
         raise ProtocolError("the node's answer cannot be read")
 
 

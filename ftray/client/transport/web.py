@@ -17,7 +17,7 @@ import wsproto
 from wsproto import events
 from wsproto.utilities import ProtocolError as WebSocketError
 
-from ftray.client.transport.admission import WEBSOCKET_PATH
+from ftray.client.transport.admission import WEBSOCKET_PATH, tunnel_key
 from ftray.client.transport.stream import Buffer
 from ftray.exceptions import AuthenticationError, TlsError
 from ftray.wire.tls_setting import CA_FILE
@@ -118,7 +118,7 @@ class WebSocket(_Wrapper):
         self._pong = b""
         self._unsent = memoryview(b"")
         self._uncounted = 0
-        headers = [(b"authorization", f"Bearer {token.hex()}".encode())]
+        headers = [(b"authorization", f"Tunnel {tunnel_key(token)}".encode())]
         sock.sendall(self._protocol.send(events.Request(authority, prefix + WEBSOCKET_PATH, extra_headers=headers)))
         while not self._is_open:
             self._fill()

@@ -15,6 +15,7 @@ import trio
 
 from ftray import system
 from ftray.wire import tcp
+from ftray.wire.channels import is_encrypted
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import parse_endpoint
 from ftray.wire.handshake import ROLE_TRANSFER
@@ -73,7 +74,7 @@ class Stream:
 
     async def copy(self, fd: int, offset: int, count: int) -> None:
         """Sends a part of a file, or of shared memory."""
-        if getattr(self.sock, "encrypted", False):
+        if is_encrypted(self.sock):
             return await self._copy_encrypted(fd, offset, count)
         while count:
             try:

@@ -39,6 +39,7 @@ from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, ArenaAddress, Neighbour, pack_arena_address
+from ftray.wire.channels import advance, local_ports, with_tls
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
 from ftray.wire.reactor import Reactor
 
@@ -369,23 +370,21 @@ class Transfers:
 
     async def _connect(self, address: str) -> Stream:
         """A new connection, authenticated. Raises OSError, FtrayError."""
-        sock = self._reactor.secured(await connect(address), server_side=False)
-        stream = Stream(sock)
+        sock = await connect(address)
         reactor = self._reactor
         try:
             tune(sock)
+            stream = Stream(with_tls(sock, reactor.tls_dir) if reactor.tls_dir else sock)
             nonce = reactor.draw(NONCE_BYTES)
             handshake = ClientHandshake(reactor.keyring.read, ROLE_TRANSFER, reactor.cluster_id, nonce)
-            await stream.send_all(handshake.hello)
+            await stream.send_all(handshake.greet(local_ports(sock, server_side=False)))
             while not handshake.done:
-                answer = handshake.receive(await stream.receive_exactly(1))
-                if answer:
-                    await stream.send_all(answer)
+                stream.sock = advance(handshake, stream.sock, await stream.receive_exactly(1), reactor.tls_dir)
             await stream.send_all(self._node_id)
         except BaseException:
             sock.close()
             raise
-        return Stream(sock, lambda: self._progress.add(address))
+        return Stream(stream.sock, lambda: self._progress.add(address))
 
     # --- serving -----------------------------------------------------------------------------------------------------
 

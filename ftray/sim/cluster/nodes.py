@@ -138,8 +138,10 @@ class SimCluster:
         install(self.scheduler, self.network)
         self.machines: list[Machine] = []
         self.on_machine: Callable[[Machine], None] = lambda machine: None
-        # The memory monitor is off unless a scenario needs it, because its polls take time.
+        # The memory monitor is off unless a scenario needs it, because its polls take time. TLS would draw randomness
+        # that no seed controls.
         settings = {"memory_monitor_period_ms": 0, "inline_bytes_max": shape.inline_bytes, **layout.settings}
+        settings["encrypt_links"] = 0
         self.spare_nodes = layout.spare_nodes
         self.spare_heads = (layout.heads - 1) // 2
         """How many nodes, and how many heads, the cluster can do without."""

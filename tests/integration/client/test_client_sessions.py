@@ -20,7 +20,6 @@ from support.processes import is_running, wait_for_file, wait_until
 import ftray
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.rotation import Rotation
-from ftray.client.transport import admission
 from ftray.client.transport import messages as m
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import (
@@ -177,8 +176,9 @@ def test_a_client_is_told_why_it_is_refused(cluster: Cluster, tunnel: Tunnel, mo
     check(ValueError, "describe a new node", num_cpus=1)
     with pytest.raises(ValueError, match="a client cannot have a trace"):
         ftray.init(f"ftray+http://{cluster.address}", trace=True)
-    monkeypatch.setattr(admission, "own_version", lambda: "9.9")
-    check(ProtocolVersionError, f"this program has ftray 9.9, but the cluster has {ftray.VERSION}")
+    with monkeypatch.context() as patch:
+        patch.setattr(handshake, "RELEASE", b"9.9")
+        check(ProtocolVersionError, f"the cluster runs ftray {ftray.VERSION}, but this process runs 9.9")
     monkeypatch.setattr(handshake, "PYTHON_MINOR", 99)
     check(ProtocolVersionError, f"runs Python 3.99, but the cluster runs Python 3.{sys.version_info.minor}")
     tunnel.cut()

@@ -19,10 +19,9 @@ from support.machines import TOKEN, Machine, network
 
 from ftray.admin import certificates
 from ftray.cluster_utils import Cluster, ClusterError
-from ftray.config import PROTOCOL_VERSION
 from ftray.exceptions import TlsError
 from ftray.job_submission import JobSubmissionClient
-from ftray.wire.handshake import MAGIC
+from ftray.wire.handshake import FORMAT, MAGIC
 from ftray.wire.tls_folder import DAY_S
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300), pytest.mark.python_build]
@@ -83,7 +82,7 @@ def test_a_command_elsewhere_says_what_is_wrong(
     def error(*options: str) -> str:
         return ftray(*words.split(), "--address", cluster.address, *options, **elsewhere(cluster))["error"]
 
-    assert "it uses TLS, but this side does not" in error()
+    assert "but this side has none" in error()
     assert "is not from the CA in" in error("--tls-dir", foreign)
     assert "expired on" in error("--tls-dir", redated(ours, tmp_path / "old", -2 * DAY_S, -DAY_S))
 
@@ -93,7 +92,7 @@ def test_a_program_says_what_is_wrong(cluster: Cluster, foreign: str) -> None:
     def error(**variables: str) -> str:
         return python("-c", "import ftray; ftray.init()", **variables).splitlines()[-1].partition("TlsError: ")[2]
 
-    assert "it uses TLS, but this side does not" in error(**elsewhere(cluster))
+    assert "but this side has none" in error(**elsewhere(cluster))
     assert "is not from the CA in" in error(**elsewhere(cluster), FTRAY_TLS_DIR=foreign)
     assert "do not fit those of the cluster" in error(**cluster.environ | {"FTRAY_TLS_DIR": foreign})
 
@@ -187,7 +186,7 @@ print("recovered")
 """
 MARKERS = {name: f"{name.upper()}-MARKER-".encode() for name in ("name", "task", "call", "object", "job")} | {
     "token": TOKEN.encode(),
-    "handshake": MAGIC + PROTOCOL_VERSION.to_bytes(2, "little"),
+    "handshake": MAGIC + FORMAT.to_bytes(2, "little"),
 }
 
 

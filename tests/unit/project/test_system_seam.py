@@ -44,7 +44,7 @@ NOT_SIMULATED = {
     ),
     "pruning of checkpoints": ("checkpoints/pruning.py", "checkpoints/run_recorder.py"),
     "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_log_files.py"),
-    "TLS": ("wire/tls_setting.py", "wire/tls_folder.py"),
+    "TLS": ("wire/tls_setting.py", "wire/tls_folder.py", "wire/tls_throwaway.py"),
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py",),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),

@@ -14,10 +14,9 @@ import msgspec
 import pytest
 from support.wire_hosts import CLUSTER, Clock, RawPeer, Recorder, install_clock, make_reactor, settle
 
-from ftray.config import PROTOCOL_VERSION
 from ftray.exceptions import AuthenticationError, ProtocolVersionError
 from ftray.wire.frames import PREFIX, encode_frame
-from ftray.wire.handshake import CHALLENGE, HELLO, MAGIC, ROLE_CLIENT, ROLE_GCS, ROLE_PEER, ROLE_TASK
+from ftray.wire.handshake import CHALLENGE, HELLO, MAGIC, ROLE_CLIENT, ROLE_GCS, ROLE_PEER, ROLE_TASK, ClientHandshake
 from ftray.wire.messages import JobEnded, Message, WorkerBlocked, encode
 from ftray.wire.reactor import ACCEPT_PAUSE_MS, Link, Reactor, parse_endpoint
 from ftray.worker.runtime.flushing import flush_links
@@ -203,7 +202,7 @@ def test_wrong_cluster_is_a_typed_error_at_the_client(world: World) -> None:
 
 def test_wrong_version_gets_the_servers_version_and_is_cut_off(world: World) -> None:
     peer = world.raw()
-    peer.send(HELLO.pack(MAGIC, 99, ROLE_CLIENT, 0, CLUSTER, bytes(32)))
+    peer.send(HELLO.pack(MAGIC, 99, b"9.9", ROLE_CLIENT, 0, CLUSTER, bytes(4), bytes(32)))
     settle(world.server)
     refusal = peer.receive()
     assert len(refusal) == CHALLENGE.size and CHALLENGE.unpack(refusal)[0] != 0
@@ -211,7 +210,7 @@ def test_wrong_version_gets_the_servers_version_and_is_cut_off(world: World) -> 
     world.expect_good_link_alive()
 
 
-@pytest.mark.parametrize(("version", "words"), [(99, "version 99"), (1, "Upgrade all heads and nodes")])
+@pytest.mark.parametrize(("version", "words"), [(99, "a cluster runs one release"), (1, "0.3.0 or earlier")])
 def test_a_client_of_another_version_learns_it(world: World, version: int, words: str) -> None:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(f"{world.path}/newer")
@@ -246,7 +245,7 @@ def test_a_role_that_nobody_serves(world: World) -> None:
     world.expect_good_link_alive()
 
 
-@pytest.mark.parametrize("said", [b"", MAGIC, HELLO.pack(MAGIC, PROTOCOL_VERSION, ROLE_CLIENT, 0, CLUSTER, bytes(32))])
+@pytest.mark.parametrize("said", [b"", MAGIC, ClientHandshake(b"", ROLE_CLIENT, CLUSTER, bytes(32)).greet()])
 def test_a_half_open_peer_is_cut_off_in_time(world: World, said: bytes) -> None:
     peer = world.raw()
     peer.send(said)

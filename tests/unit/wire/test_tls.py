@@ -150,8 +150,8 @@ def test_a_stream_survives_partial_writes_and_reads(into: bool, ours: str) -> No
         left.setblocking(False)
         right.setblocking(False)
         left.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 5000)
-        sender = TlsSocket(left, ours, False)
-        receiver = TlsSocket(right, ours, True)
+        sender = TlsSocket(left, ours)
+        receiver = TlsSocket(right, ours, session_dir="")
         data = chance.randbytes(600_000)
         queued = 1
         received = bytearray()
@@ -238,7 +238,7 @@ class TestLinks:
         ("client", "server", "words"),
         [
             ("ours", "none", "it does not use TLS"),
-            ("none", "ours", "it uses TLS, but this side does not"),
+            ("none", "ours", "but this side has none"),
             ("foreign", "ours", "is not from the CA in"),
             ("trusting", "ours", "it refuses the TLS certificate"),
             ("missing", "ours", "cannot read"),

@@ -39,7 +39,7 @@ def proven(client_tokens, server_tokens, role=ROLE_TOOL, process=b""):
     client = ClientHandshake(client_tokens, role, CLUSTER, b"n" * 32, process)
     server = ServerHandshake(lambda: server_tokens, CLUSTER, b"s" * 32)
     try:
-        server.receive(client.receive(server.receive(client.hello)))
+        server.receive(client.receive(server.receive(client.greet())))
     except AuthenticationError:
         return None
     assert server.done

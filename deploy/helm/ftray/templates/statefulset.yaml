@@ -128,6 +128,10 @@ spec:
             # The kubelet evicts pods from a disk that has less than 15 % free.
             - name: FTRAY_SPILL_FREE_PERCENT
               value: "16"
+            {{- if eq (toString .Values.tls.enabled) "false" }}
+            - name: FTRAY_ENCRYPT_LINKS
+              value: "0"
+            {{- end }}
             {{- if .Values.tls.existingSecret }}
             - name: FTRAY_TLS_DIR
               value: /etc/ftray/tls
