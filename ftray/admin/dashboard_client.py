@@ -225,7 +225,7 @@ def _tls_failure(server: Server, error: BaseException | None) -> TlsError | None
         unknown = f"its certificate is not trusted ({reason_of(error)}): set FTRAY_TLS_DIR to the cluster's TLS folder"
         why = verification_failure(error, server.tls_dir) if server.tls_dir else unknown
     elif error is not None and error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
-        why = "it does not serve HTTPS: start its head with --tls-dir, or use http:// without --tls-dir and FTRAY_TLS_DIR"
+        why = "it does not use TLS: start its head with --tls-dir, or use http:// without --tls-dir and FTRAY_TLS_DIR"
     else:
         return None
     return TlsError(f"no secure connection to the dashboard at {server.url}: {why}")

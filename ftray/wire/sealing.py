@@ -9,7 +9,7 @@ response's key includes its request's salt, so it answers no other request. A re
 how long a recording can be replayed.
 
 Rejected: TLS on the dashboard's port, bound to the token as other links are. It does not pass a reverse proxy, and
-whoever can block it could force a fallback. A challenge from the server: a load balancer gives each request to any head.
+whoever can block it could force a fallback. A challenge from the server: a load balancer picks any head.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def _cipher(token: str, request_salt: bytes, salt: bytes) -> AESGCM:
 
 
 class Sealer:
-    """Seals one message: `begin`, then `seal` for each part of the body, then `end`. A response has a `request_salt`."""
+    """Seals one message: `begin`, `seal` for each part of the body, and `end`. A response has a `request_salt`."""
 
     def __init__(self, token: str, salt: bytes, request_salt: bytes = b"") -> None:
         self.salt = salt
