@@ -93,9 +93,10 @@ def session_of_module(request: pytest.FixtureRequest) -> Iterator[Any]:
 
 class Tunnel:
     """Forwards a port of loopback to `target`, like `kubectl port-forward`. With `takes_connect` it is a web proxy,
-    which leads there whatever host it is asked for. With a `tls` context it ends TLS, like a reverse proxy."""
+    which leads there whatever host it is asked for. With a `tls` context it ends TLS, like a reverse proxy. If it
+    `records`, it keeps all that it carries."""
 
-    def __init__(self, target: str, takes_connect: bool = False, tls: Any = None) -> None:
+    def __init__(self, target: str, takes_connect: bool = False, tls: Any = None, records: bool = False) -> None:
         self.target = target
         self.is_open = True
         self.cut_after_bytes = float("inf")
@@ -104,6 +105,8 @@ class Tunnel:
         self.uploaded_bytes = 0
         self.downloaded_bytes = 0
         self.requests: list[bytes] = []
+        self.recorded = bytearray()
+        self._records = records
         self._takes_connect = takes_connect
         self._tls = tls
         self._sockets: list[socket.socket] = []
@@ -165,6 +168,8 @@ class Tunnel:
                         self.uploaded_bytes += room
                     else:
                         self.downloaded_bytes += room
+                    if self._records:
+                        self.recorded += data
                     key.data.sendall(data[:room])
                     if room < len(data):
                         return

@@ -191,8 +191,9 @@ MARKERS = {name: f"{name.upper()}-MARKER-".encode() for name in ("name", "task",
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tls", [True, False])
-def test_three_heads_lose_a_node_and_the_leader_while_the_network_is_recorded(tls: bool, ours: str) -> None:
+@pytest.mark.parametrize("mode", ["default", "--no-tls", pytest.param("--tls-dir", marks=pytest.mark.long)])
+def test_three_heads_lose_a_node_and_the_leader_while_the_network_is_recorded(mode: str, ours: str) -> None:
+    tls = mode == "--tls-dir"
     with network(6) as machines:
         heads, (a, b), laptop = machines[:3], machines[3:5], machines[5]
         address = ",".join(f"{each.address}:6380" for each in heads)
@@ -205,7 +206,8 @@ def test_three_heads_lose_a_node_and_the_leader_while_the_network_is_recorded(tl
 
         def start_head(machine: Machine) -> None:
             hosts = ("--host", machine.address, "--dashboard-host", machine.address)
-            machine.ftray("start", "--head", "--heads", address, *hosts, *common)
+            flags = [mode] if mode == "--no-tls" else []
+            machine.ftray("start", "--head", "--heads", address, *hosts, *common, *flags)
 
         def start_node(machine: Machine, resource: str) -> None:
             machine.ftray("start", "--address", address, "--resources", json.dumps({resource: 1}), *common)
@@ -235,4 +237,5 @@ def test_three_heads_lose_a_node_and_the_leader_while_the_network_is_recorded(tl
         listener.go_on()
         seen, size_bytes = json.loads(listener.read("seen"))
         assert size_bytes > 10_000_000
-        assert seen == ([] if tls else sorted(MARKERS))
+        plain = {"default": {"handshake"}, "--no-tls": MARKERS.keys() - {"token"}, "--tls-dir": set()}
+        assert set(seen) == plain[mode]

@@ -7,8 +7,10 @@ import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPResponse
+from types import SimpleNamespace
 
 import httpx
+import msgspec
 import pytest
 import trio
 from hypothesis import given
@@ -17,7 +19,10 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocketDisconnect
 from support.processes import wait_until
 
+from ftray.admin import sealed_requests
 from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.sealed_requests import SealedClient
+from ftray.client.transport.admission import tunnel_key
 from ftray.dashboard import limits
 from ftray.dashboard.app import guarded_app
 from ftray.dashboard.credentials import SESSION_LIFETIME_S, TICKET_LIFETIME_S, Credentials
@@ -26,6 +31,7 @@ from ftray.dashboard.routes import login
 from ftray.dashboard.server import PROBES, serve
 from ftray.exceptions import GcsUnavailableError
 from ftray.session import dashboard
+from ftray.wire import sealing
 from ftray.wire.keyring import Keyring
 from ftray.wire.tokens import Tokens
 
@@ -278,3 +284,54 @@ def test_only_a_viewers_websocket_ends_with_its_token(is_viewer, last):
     scope["headers"] = [(b"authorization", f"Bearer {token.hex()}".encode())]
     trio.run(guarded_app(routes, lambda: routes, keyring, False, ""), scope, receive, send)
     assert sent == ["accept", "send", last]
+
+
+def send_sealed(client, method, path, token=TOKEN, **options):
+    url = str(client.base_url).rstrip("/")
+    return SealedClient(client).request(url, token.hex(), method, path, httpx.Timeout(20), **options)
+
+
+def test_a_sealed_request_has_the_rights_and_limits_of_a_plain_one(client):
+    assert send_sealed(client, "POST", "/echo", json={"é": 1}, params={"n": 2}).json() == {"body": {"é": 1}, "n": 2}
+    assert send_sealed(client, "GET", "/absent").status_code == 404
+    assert send_sealed(client, "POST", "/echo", content=bytes(limits.BODY_BYTES_MAX + 1)).status_code == 413
+    assert send_sealed(client, "GET", "/echo", token=bytes(32)).status_code == 401
+    assert send_sealed(client, "POST", "/echo", token=Tokens(TOKEN).of_viewers().in_use, json={}).status_code == 403
+
+
+@pytest.mark.parametrize("body", [b"", b"x" * 10, b"x" * 100_000, bytes(100)])
+def test_a_body_that_is_not_sealed_is_refused(client, body):
+    assert client.post(sealing.PATH, content=body).status_code == 401
+
+
+def status_inside(client, head, body=b"{}", cut_bytes=0):
+    sealer = sealing.Sealer(TOKEN.hex(), bytes(32))
+    data = sealer.begin(head) + sealer.seal(body) + sealer.end()
+    opener = sealing.Opener([TOKEN.hex()], sealer.salt)
+    reply = client.post(sealing.PATH, content=data[: len(data) - cut_bytes])
+    if reply.is_error:
+        return reply.status_code
+    opener.feed(reply.content)
+    return msgspec.msgpack.decode(opener.head, type=sealing.ResponseHead).status
+
+
+def test_a_recorded_request_cannot_be_sent_again(client):
+    head = sealing.RequestHead("POST", "/echo", 2, time.time())
+    assert [status_inside(client, head) for _ in range(2)] == [200, 409]
+    old = msgspec.structs.replace(head, time_s=time.time() - sealing.AGE_S_MAX - 1)
+    assert status_inside(client, old) == sealing.WRONG_TIME
+
+
+def test_a_sealed_request_that_is_cut_off_has_no_effect(client):
+    head = sealing.RequestHead("POST", "/echo", 2, time.time())
+    assert status_inside(client, head, cut_bytes=1) in (400, 401)
+
+
+def test_a_client_with_a_wrong_clock_learns_the_servers_time(client, monkeypatch):
+    monkeypatch.setattr(sealed_requests, "time", SimpleNamespace(time=lambda: time.time() - 86_400))
+    assert send_sealed(client, "POST", "/echo", json={}).status_code == 200
+
+
+def test_the_key_of_a_tunnel_opens_nothing_else(client):
+    headers = {"authorization": f"Tunnel {tunnel_key(TOKEN)}"}
+    assert status_of(client, "GET /echo", headers) == status_of(client, "GET /talk", WEBSOCKET | headers) == 401
