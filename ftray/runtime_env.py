@@ -135,7 +135,8 @@ class RuntimeEnv(dict[str, Any]):
     - `pip` or `uv`: packages to install: a list of requirements, the path of a requirements file, or a dict with
       `packages`, `pip_check`, `pip_version` and `pip_install_options` (`uv_check`, `uv_version`,
       `uv_pip_install_options`).
-    - `excludes`: `.gitignore` patterns for files to leave out of folders.
+    - `excludes`: `.gitignore` patterns for files to leave out of folders. `!NAME` sends a file that is left out by
+      default: one that git ignores, `.env*`, a private key, or a link that leads out of the folder.
     - `worker_process_setup_hook`: a function without arguments, or its name as "module.function", which each worker
       calls before any other user code.
     - `config`: `RuntimeEnvConfig`, or a dict.

@@ -32,6 +32,7 @@ from ftray.session.addresses import describe_local_clusters, sessions_at
 from ftray.session.folders import default_gcs_dir, default_root
 from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
+from ftray.token_variables import given_token
 from ftray.wire.domains import check_labels, market_warning
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.resolver import NAMES
@@ -512,9 +513,7 @@ def _token_for(spec: dict[str, Any], default: str) -> bytes:
         address = spec["address"] or ",".join(spec.get("heads", ()))
         if sessions := sessions_at(address, spec["session_root"]) if address else []:
             text = sessions[0]["token"]
-        elif default:
-            text = default
-        else:
+        elif not (text := default or given_token(os.environ)):
             from ftray.cli.launch import TOKEN_REMEDY
 
             if spec["head"]:

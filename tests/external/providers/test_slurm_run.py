@@ -123,7 +123,8 @@ def test_a_program_gets_all_of_the_allocation_and_nothing_is_left(slurm: Slurm, 
         assert (resources["CPU"], resources["GPU"], resources["a"]) == (2, 2, 1)
         assert resources["memory"] == pytest.approx(600 * MIB, abs=1)
     assert len(seen["environ"]["FTRAY_ADDRESS"].split(",")) == 3
-    token = seen["environ"]["FTRAY_TOKEN"]
+    token = Path(seen["environ"]["FTRAY_TOKEN_FILE"]).read_text()
+    assert token not in str(seen["environ"])
     assert not [each for each in psutil.process_iter() if token in " ".join(cmdline(each))]
     roots = job.roots()
     assert len(set(roots)) == 4 and all(root.is_dir() for root in roots)
@@ -148,7 +149,7 @@ def test_two_jobs_share_a_machine(slurm: Slurm, tmp_path: Path) -> None:
     jobs = [Job(slurm, tmp_path / name, "--nodelist=n1", DESCRIBE, "--interface=lo") for name in "ab"]
     one, other = (job.told("seen") for job in jobs)
     assert "GPU" not in one["resources"]["n1"]
-    for name in ("FTRAY_ADDRESS", "FTRAY_TOKEN", "FTRAY_SESSION_ROOT"):
+    for name in ("FTRAY_ADDRESS", "FTRAY_TOKEN_FILE", "FTRAY_SESSION_ROOT"):
         assert one["environ"][name] != other["environ"][name]
     for job in jobs:
         job.go()

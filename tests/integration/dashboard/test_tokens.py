@@ -168,7 +168,7 @@ def test_a_job_the_dashboard_the_autoscaler_and_a_restarted_head_follow_a_rotati
             return client.get("/metrics").status_code
 
     first = "ab" * 32
-    monkeypatch.setenv("FTRAY_TOKEN", first)  # Jobs inherit it.
+    monkeypatch.setenv("FTRAY_TOKEN", first)
     monkeypatch.setattr("ftray.admin.rotation.OVERLAP_S", 0)
     os.mkfifo(tmp_path / "go")
     program = "import ftray; ftray.init(); print(ftray.get(ftray.remote(resources={'extra': 1})(lambda: 42).remote()))"
