@@ -63,7 +63,6 @@ LOGIC = (
     "ftray.wire.peer_messages",
     "ftray.wire.process_endpoints",
     "ftray.wire.progress_queries",
-    "ftray.wire.releases",
     "ftray.wire.store_messages",
     "ftray.wire.task_messages",
     "ftray.wire.handshake",
