@@ -222,21 +222,27 @@ class Call:
         if hasattr(result, "__len__") and len(result) != count:
             raise ValueError(f"num_returns is {count}, but the task returned {len(result)} values")
         iterator = iter(result)
+        last = None
         for index in range(count + 1):
             try:
                 item = self.scope.run(next, iterator)
             except StopIteration:
-                if index < count:
+                if last is None:
                     raise ValueError(f"num_returns is {count}, but the task yielded {index} values") from None
+                self.store(count - 1, *last)
                 return
             if index == count:
                 raise ValueError(f"num_returns is {count}, but the task yielded more values")
-            self.store(index, serialize(item, f"return value {index}"))
+            value = serialize(item, f"return value {index}")
+            if index < count - 1:
+                self.store(index, value)
+            else:  # It waits for the generator's end, so that it can carry a late error.
+                last = value, value.to_bytes()
 
-    def store(self, index: int, value: Serialized) -> None:
+    def store(self, index: int, value: Serialized, data: bytes = b"") -> None:
         core = self.core
         object_id = return_id(self.task.task_id, index)
-        data = value.to_bytes()
+        data = data or value.to_bytes()
         with core.runtime.lock:
             entry = core.runtime.entries.get(object_id)
             if entry is not None and entry.state is PENDING:

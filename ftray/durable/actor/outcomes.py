@@ -129,6 +129,9 @@ class OutcomePacker:
             call.reply = reply = Reply()
             call.refs = None
             call.large = None
+        elif len(reply.values) == call.message.num_returns:  # The last return carries the error.
+            reply.values.pop()
+            reply.refs.pop(len(reply.values), None)
         reply.error = task_error_payload(error, name, system.getpid(), self._node_id)
         reply.mro = () if final else class_names(error)
         reply.exits = isinstance(error, SystemExit | ActorExit)

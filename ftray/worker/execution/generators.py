@@ -5,8 +5,9 @@ drives one in an async actor (plain or `async def`, under asyncio or trio).
 
 Rules:
 - A task with a fixed number of returns may be a generator too. Each yielded value becomes return `index` at once, and
-  is final. There is no backpressure, since the returns are few and all wanted. Values that the owner's socket cannot
-  take go through the store.
+  is final. The last one is serialised at once too, but sent only when the generator has ended, so that a return is left
+  to carry a late error. There is no backpressure, since the returns are few and all wanted. Values that the owner's
+  socket cannot take go through the store.
 - An item is serialised and sent like a return value; references in it are handed off first.
 - The generator resumes only when the window has space. While waiting it releases its CPU, as in `get`. `StreamRead`
   arrives on the owner's link and is handled by the thread that reads it.
@@ -24,17 +25,17 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
-import logging
 import sys
-from collections.abc import Callable, Container
-from typing import Any
+from collections.abc import Callable, Container, Sequence
+from typing import Any, NamedTuple
 
 from ftray import system
 from ftray.exceptions import UsageTypeError
+from ftray.ids import value_id_of
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
 from ftray.tasks.streams import Window, item_id
-from ftray.wire.messages import DYNAMIC, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
+from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
 from ftray.wire.values import UNCOMPARED
 from ftray.worker.execution.attempt_clock import AttemptClock
@@ -45,13 +46,10 @@ from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.coroutines import checkpoint, waker
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
-
-log = logging.getLogger("ftray.worker")
 
 FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001
@@ -65,8 +63,16 @@ other generators `yield` gives None. These packages yield such timings between t
 compared with those of other attempts."""
 
 
+class _PackedItem(NamedTuple):
+    message: TaskYield
+    data: bytes
+    """The value, unless it is in the store."""
+    refs: Sequence[Any]
+    """The references in the value, which stay alive until they are handed off."""
+
+
 class GeneratorRun:
-    __slots__ = ("handed_off", "is_compared", "link", "message", "paused", "wake", "window")
+    __slots__ = ("handed_off", "is_compared", "last", "link", "message", "paused", "wake", "window")
 
     def __init__(self, link: Link, message: Push, window: Window, paused: Container[bytes]) -> None:
         self.paused = paused
@@ -77,12 +83,14 @@ class GeneratorRun:
         """Wakes the wait for window space. Safe to call repeatedly."""
         self.handed_off = False
         self.is_compared = True
+        self.last: _PackedItem | None = None
+        """The last of a fixed number of returns, until the generator ends."""
 
     @property
     def may_resume(self) -> bool:
         """Whether the window has space, or waiting is pointless."""
         has_room = self.window.has_room() and self.message.task_id not in self.paused
-        return has_room or self.window.closed or self.link.closed
+        return has_room or self.last is not None or self.window.closed or self.link.closed
 
 
 class GeneratorRunner:
@@ -150,9 +158,9 @@ class GeneratorRunner:
                     yield_result = make_result(system.perf_counter() - began_s)
                 item = None
             close(iterator)
-            self._check_count(run)
-        except BaseException as error:
-            self._on_error(run, error)
+            self._send_last(run)
+        except BaseException:
+            self._on_error(run)
             item = None
             close_quietly(iterator)
             raise
@@ -231,9 +239,9 @@ class GeneratorRunner:
                     await iterator.aclose()
             else:
                 close(iterator)
-            self._check_count(run)
-        except BaseException as error:
-            self._on_error(run, error)
+            self._send_last(run)
+        except BaseException:
+            self._on_error(run)
             item = None
             if not is_async:
                 close_quietly(iterator)
@@ -265,19 +273,20 @@ class GeneratorRunner:
         run.wake = None
         self.active.pop((run.message.task_id, run.message.attempt), None)
 
-    def _on_error(self, run: GeneratorRun, error: BaseException) -> None:
+    def _on_error(self, run: GeneratorRun) -> None:
         message = run.message
         sent = run.window.sent
         if message.num_returns < 0:
             self.yielded[message.task_id, message.attempt] = sent
-        elif sent == message.num_returns and issubclass(type(error), Exception):
-            # No return is left to carry the error.
-            context = current_task.get()
-            name = context.function_name if context is not None else "a generator"
-            log.warning("%s failed after its %d values had been delivered: %r", name, sent, error)
+        elif run.last is not None and (value := run.last.message.value).kind == IN_STORE:
+            self._objects.abandon((value_id_of(item_id(message.task_id, message.num_returns, sent), value.attempt),))
+        run.last = None
 
-    def _check_count(self, run: GeneratorRun) -> None:
-        """Raises ValueError when a generator has ended before it had yielded all returns."""
+    def _send_last(self, run: GeneratorRun) -> None:
+        """Sends the last of a fixed number of returns. Raises ValueError if the generator has yielded too few."""
+        last, run.last = run.last, None
+        if last is not None:
+            self._deliver(run, last)
         count = run.message.num_returns
         sent = run.window.sent
         if sent < count and not run.window.closed and not run.link.closed:
@@ -296,21 +305,28 @@ class GeneratorRunner:
         self._replies.send(run.link, message, reply, b"", held or run.handed_off)
 
     def _send(self, run: GeneratorRun, item: Any) -> bool:
-        """Sends an item; returns whether it was written at once."""
+        """Sends an item, or holds it if it is the last return. Returns whether it was written at once."""
+        count = run.message.num_returns
+        if run.last is not None:
+            raise ValueError(f"num_returns is {count}, but the task yielded more values")
+        packed = self._pack(run, item)
+        if run.window.sent != count - 1:
+            return self._deliver(run, packed)
+        run.last = packed
+        return False
+
+    def _pack(self, run: GeneratorRun, item: Any) -> _PackedItem:
+        """Serialises the next item, and stores it if it is large."""
         runtime = self._runtime
-        link = run.link
         message = run.message
-        window = run.window
-        index = window.sent
+        index = run.window.sent
         fixed = message.num_returns > 0
-        if index == message.num_returns:
-            raise ValueError(f"num_returns is {index}, but the task yielded more values")
         if runtime.observer is not None:
             runtime.observer.on_value_returned(message, index, item)
         serialized = serialize(item, f"return value {index}" if fixed else f"item {index}", run.is_compared)
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)
-        if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
+        if size <= runtime.config.inline_bytes_max and not (fixed and len(run.link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
             yielded = TaskYield(message.task_id, message.attempt, index, Value(INLINE, size, b"", refs))
             yielded.value.digest = digest_of_item(item, serialized) if run.is_compared else UNCOMPARED
@@ -318,15 +334,23 @@ class GeneratorRunner:
             data = b""
             yielded = self._store(run, index, item, serialized)
             yielded.value.refs = refs
+        return _PackedItem(yielded, data, serialized.refs)
+
+    def _deliver(self, run: GeneratorRun, packed: _PackedItem) -> bool:
+        runtime = self._runtime
+        link = run.link
+        message = run.message
+        yielded, data, _ = packed
+        refs = yielded.value.refs
         if refs and runtime.escapes is not None:
             with runtime.lock:
                 rest = runtime.escapes.carry(refs, link.peer)
             if rest:
                 runtime.escapes.wait(rest)
         reactor = self._receiver.reactor
-        window.yielded(size)
+        run.window.yielded(yielded.value.size)
         if refs:  # after every step that can fail or be interrupted, or they would leak
-            token = (message.task_id, message.attempt, index)
+            token = (message.task_id, message.attempt, yielded.index)
             with runtime.lock:
                 runtime.process_releases()
                 if not (link.closed or self._state.muted) and link.peer.worker_id not in self._liveness.dead:
@@ -431,12 +455,7 @@ async def only_async_value(generator: Any) -> Any:
 
 
 def _only(values: list[Any], generator: Any) -> Any:
-    context = current_task.get()
-    name = "" if context is None else getattr(context, "own_name", None) or context.function_name
-    if len(values) > 1 and name.rpartition(".")[2] == generator.__name__:
-        # As with several returns. A plain function that returns a generator has not asked for just one value.
-        log.warning("num_returns is 1, but %s yields more values, which are dropped", name)
-    elif len(values) != 1:
+    if len(values) != 1:
         raise UsageTypeError(
             f"num_returns is 1, but the task returned the generator {generator.__name__}, which yields "
             f'{"more values" if values else "none"}: use num_returns="streaming" to get its items one by one, '

@@ -70,6 +70,22 @@ def test_tasks_run_at_the_call_in_order() -> None:
     assert asyncio.run(first._wait()) == first.future().result() == 1
 
 
+def test_the_last_of_a_fixed_number_of_returns_carries_a_late_error() -> None:
+    @ftray.remote(num_returns=2)
+    def batches(fails: bool) -> Any:
+        yield "first"
+        yield (batch := [1])
+        batch.clear()
+        if fails:
+            raise OSError("commit failed")
+
+    assert ftray.get(batches.remote(False)) == ["first", [1]]
+    first, last = batches.remote(True)
+    assert ftray.get(first) == "first"
+    with pytest.raises(OSError, match="commit failed"):
+        ftray.get(last)
+
+
 def test_values_are_copies_and_references_are_counted() -> None:
     values = [1]
     kept = ftray.put(values)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import trio
-from support.processes import wait_for_file, wait_until
+from support.processes import wait_for_file
 
 import ftray
 from ftray import exceptions
@@ -93,8 +93,40 @@ def test_what_was_yielded_stays(where: str) -> None:
     assert shape(outcomes(submit(4))) == [0, LARGE, 2, LARGE]
     assert shape(outcomes(submit(2, "raise"))) == [0, LARGE, "KeyError", "KeyError"]
     assert shape(outcomes(submit(3))) == [0, LARGE, 2, "ValueError"]
-    assert shape(outcomes(submit(5))) == [0, LARGE, 2, LARGE]
-    assert shape(outcomes(submit(4, "raise"))) == [0, LARGE, 2, LARGE]
+    assert shape(outcomes(submit(5))) == [0, LARGE, 2, "ValueError"]
+    assert shape(outcomes(submit(4, "raise"))) == [0, LARGE, 2, "KeyError"]
+
+
+@pytest.mark.parametrize("size", [1, LARGE])
+def test_the_last_value_is_what_it_was_at_its_yield(size: int) -> None:
+    @ftray.remote(num_returns=2)
+    def batches() -> Iterator[bytearray]:
+        batch = bytearray()
+        for _ in range(2):
+            batch += bytes(size)
+            yield batch
+            batch.clear()
+
+    assert ftray.get(batches.remote(), timeout=GET_S) == [bytes(size)] * 2
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_last_return_of_a_durable_actor_carries_a_late_error(count: int) -> None:
+    submit = ftray.remote(durable=True)(Sync).remote().parts.options(num_returns=count).remote
+    assert shape(outcomes(submit(count, "raise"))) == [*[0, LARGE][: count - 1], "KeyError"]
+    assert shape(outcomes(submit(count + 1))) == [*[0, LARGE][: count - 1], "ValueError"]
+
+
+def test_a_late_error_is_retried() -> None:
+    @ftray.remote(num_returns=2, retry_exceptions=True, max_retries=1)
+    def commits() -> Iterator[Any]:
+        attempt = ftray.get_runtime_context().get_attempt_number()
+        yield "first"
+        yield attempt, bytes(LARGE)
+        if not attempt:
+            raise OSError("commit failed")
+
+    assert ftray.get(commits.remote(), timeout=GET_S) == ["first", (1, bytes(LARGE))]
 
 
 def test_the_error_of_a_wrong_number_says_so() -> None:
@@ -183,4 +215,4 @@ def test_the_code_after_the_last_value_runs(tmp_path: Path) -> None:
         (tmp_path / "end").touch()
 
     assert ftray.get(two.remote()) == [1, 2]
-    wait_until((tmp_path / "end").exists)
+    assert (tmp_path / "end").exists()

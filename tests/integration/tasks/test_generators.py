@@ -258,7 +258,9 @@ def test_dynamic_returns() -> None:
 
 def test_fixed_numbers_of_returns() -> None:
     assert ftray.get(count.options(num_returns=3).remote(3)) == [0, 1, 2]
-    assert ftray.get([count.options(num_returns=1).remote(each) for each in (1, 3)]) == [0, 0]
+    assert ftray.get(count.options(num_returns=1).remote(1)) == 0
+    with pytest.raises(TypeError, match="generator count, which yields more values"):
+        ftray.get(count.options(num_returns=1).remote(3))
     with pytest.raises(TypeError, match="num_returns is 1, but the task returned the generator count"):
         ftray.get(ftray.remote(lambda: count.__wrapped__(3)).remote())
 
