@@ -41,7 +41,7 @@ from xxhash import xxh3_128_digest
 from ftray.checkpoints.bytecode import Summary, Use, summarize
 from ftray.checkpoints.canonical_forms import canonical_form
 from ftray.checkpoints.modules import Sources, version_of
-from ftray.serialization.libraries import reduce_by_content
+from ftray.serialization.libraries import array_attributes, has_numpy_pickle, reduce_by_content
 from ftray.serialization.pickler import registered
 from ftray.serialization.reductions import PROTOCOL
 
@@ -498,6 +498,8 @@ class Fingerprinter:
 
     def _pickled(self, value: Any, kind: type) -> list[bytes]:
         reduce = copyreg.dispatch_table.get(kind)
+        if reduce is None and has_numpy_pickle(kind) and (attributes := array_attributes(value)):
+            return [*self._reduced(value, value.__reduce__()), self._encode(attributes)]
         # Protocol 4 gives buffers as bytes.
         return self._reduced(value, reduce(value) if reduce is not None else reduce_by_content(value, PROTOCOL - 1))
 

@@ -1,4 +1,4 @@
-"""Finds the reducers for the values of torch, Arrow and Polars.
+"""Finds the reducers for the values of torch, Arrow and Polars, and the attributes of numpy's subclasses.
 
 Role: shell, a part of the pickler. A library counts once the program has imported it. Nothing here imports one, and the
 module with its reducer is loaded when the first value needs it.
@@ -19,6 +19,10 @@ _REDUCERS = (
     ("polars.dataframe.frame", "DataFrame", "polars_frames", "reduce_frame"),
 )
 """A class's module and name, and its reducer's."""
+
+_PICKLE_HOOKS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
+MAP_ATTRIBUTES = ("_mmap", "filename", "offset", "mode")
+"""The attributes that tie a `numpy.memmap` to its file."""
 
 _found: dict[type, tuple[str, str]] = {}
 _missing = {row[0] for row in _REDUCERS}
@@ -49,6 +53,22 @@ def reduce_by_content(value: Any, protocol: int) -> Any:
 
         return reduce_with(value, lambda data, dtype: (data, str(dtype)))
     return value.__reduce_ex__(protocol)
+
+
+def has_numpy_pickle(kind: type) -> bool:
+    """Whether a class is an array that leaves its pickling to numpy, which saves no attributes."""
+    ndarray: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
+    return issubclass(kind, ndarray) and all(getattr(kind, name) is getattr(ndarray, name) for name in _PICKLE_HOOKS)
+
+
+def array_attributes(array: Any) -> dict[str, Any]:
+    """Returns the attributes and slots of an array whose class is not numpy's own, and `has_numpy_pickle`."""
+    if str(type(array).__module__).partition(".")[0] == "numpy":
+        return {}
+    state = array.__getstate__() or {}
+    attributes = {**(state[0] or {}), **state[1]} if type(state) is tuple else state
+    left_out = MAP_ATTRIBUTES if isinstance(array, sys.modules["numpy"].memmap) else ()
+    return {name: value for name, value in attributes.items() if name not in left_out}
 
 
 @cache

@@ -30,10 +30,10 @@ PICKLED_AS = {
 """The name in pickles, by the module that has the code."""
 MOVED_DEFINITIONS = (
     "AcceleratorIds", "DynamicObjectRefGenerator", "ObjectRef", "ProgressBarCallback", "Refused", "Runner",
-    "_load_exception", "_load_memoryview", "_set_exception_state", "_unbound", "actor_class", "examine", "get_gpu_ids",
-    "hash_first", "hash_value", "imported", "load_map", "load_ref", "load_sentinel", "load_storage",
-    "make_cached_function", "make_class", "make_forward_ref", "make_function", "make_type_alias", "set_class_state",
-    "set_function_state",
+    "_load_exception", "_load_memoryview", "_set_array_state", "_set_exception_state", "_unbound", "actor_class",
+    "examine", "get_gpu_ids", "hash_first", "hash_value", "imported", "load_map", "load_ref", "load_sentinel",
+    "load_storage", "make_cached_function", "make_class", "make_forward_ref", "make_function", "make_type_alias",
+    "set_class_state", "set_function_state",
 )  # fmt: skip
 """What pickles look up under the former names of these modules."""
 

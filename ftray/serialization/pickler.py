@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pickle import PickleBuffer
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
@@ -26,7 +26,7 @@ import cloudpickle
 from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 from ftray.serialization import by_value, deferred_names
-from ftray.serialization.libraries import data_classes, reduce_data
+from ftray.serialization.libraries import array_attributes, data_classes, has_numpy_pickle, reduce_data
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.reductions import PROTOCOL
@@ -130,6 +130,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """cloudpickle's pickler at protocol 5, with exceptions and memoryviews that round-trip."""
 
     _data_classes: tuple[type, ...] = ()
+    _array_class: Any = ()
     _out_of_band = False
     has_code = False
     """Whether a function or class has been pickled by value."""
@@ -164,6 +165,9 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return by_value.named(parts, obj) if context.is_for_digest else by_value.reduced(parts, obj)
         if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:
             return reduce_data(obj, self._out_of_band)
+        if issubclass(kind, self._array_class) and kind is not self._array_class and kind not in self.dispatch_table:
+            if (parts := _reduce_array_subclass(obj)) is not NotImplemented:
+                return parts
         if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
             self.modules[module_name_of(obj)] = None
             if kind is BuiltinFunctionType or kind is MethodType:
@@ -206,6 +210,7 @@ class ValuePickler(Pickler):
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         self._data_classes = data_classes()
+        self._array_class = getattr(sys.modules.get("numpy"), "ndarray", ())
         self._out_of_band = buffer_callback is not None
         Pickler.__init__(self, file, buffer_callback=buffer_callback)
 
@@ -250,6 +255,35 @@ def reduce_array(array: Any) -> Any:
         own = _own_dtypes.setdefault(key, copy.copy(dtype))
     *others, last = parts  # The last part is the state, or else the arguments.
     return *others, tuple([own if item is dtype else item for item in last])
+
+
+def _reduce_array_subclass(array: Any) -> Any:
+    """Adds what numpy's pickle of a subclass lacks: the attributes, and that a copy of a mapped file is read-only,
+    since a write to it would never reach the file. NotImplemented if there is nothing to add."""
+    if not has_numpy_pickle(type(array)):
+        return NotImplemented
+    attributes = array_attributes(array)
+    is_read_only = False
+    if isinstance(array, sys.modules["numpy"].memmap):
+        is_earlier_copy = array.mode is None and not array.flags.writeable
+        is_read_only = array.mode in ("r+", "w+") or is_earlier_copy
+    if not attributes and not is_read_only:
+        return NotImplemented
+    make, arguments, state = array.__reduce__()
+    return make, arguments, (state, attributes, is_read_only), None, None, _set_array_state
+
+
+@stable_name
+def _set_array_state(array: Any, whole_state: tuple[Any, dict[str, Any], bool]) -> None:
+    state, attributes, is_read_only = whole_state
+    array.__setstate__(state)
+    for name, value in attributes.items():
+        if type(getattr(type(array), name, None)) is MemberDescriptorType:
+            object.__setattr__(array, name, value)
+        else:
+            vars(array)[name] = value
+    if is_read_only:
+        array.setflags(write=False)
 
 
 _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")

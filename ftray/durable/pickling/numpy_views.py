@@ -27,13 +27,12 @@ from numpy.lib.stride_tricks import as_strided
 
 from ftray.durable.pickling.memory_table import SINGLE_REFERRER_COUNT, TABLE, Block, Loss, MemoryTable, View, root_of
 from ftray.durable.pickling.reductions import Reduced, followed_by, loaded_by, method
+from ftray.serialization.libraries import MAP_ATTRIBUTES, has_numpy_pickle
 from ftray.serialization.reductions import PROTOCOL, Call
 
 log = logging.getLogger("ftray.durable")
 
 MAP_COPY_BYTES_MAX = 1 << 20
-_HOOKS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
-_MAP_ATTRIBUTES = ("_mmap", "filename", "offset", "mode")
 _C_ORDER = 0x1
 _CONTIGUOUS = 0x3
 _WRITABLE = 0x400
@@ -124,7 +123,7 @@ class Reducers:
         if not issubclass(kind, _ndarray):
             return None
         masked = kind.__name__ == "MaskedArray" and kind.__module__.startswith("numpy.")
-        if masked or all(getattr(kind, name) is getattr(_ndarray, name) for name in _HOOKS):
+        if masked or has_numpy_pickle(kind):
             return self._reduce_subclass
         return self._reduce_by_its_class
 
@@ -191,7 +190,7 @@ class Reducers:
         attributes = dict(getattr(array, "__dict__", ()))
         reduced = None
         if isinstance(array, np.memmap):
-            attributes = {name: value for name, value in attributes.items() if name not in _MAP_ATTRIBUTES}
+            attributes = {name: value for name, value in attributes.items() if name not in MAP_ATTRIBUTES}
             reduced = self._reduce_mapped(array, kind)
         reduced = reduced or (_ndarray.view, (_ndarray.view(array, _ndarray), kind))
         if not kind.__module__.startswith("numpy") and attributes and not self._keeps_extra(array, "its attributes"):
@@ -213,7 +212,7 @@ class Reducers:
             return self._reduce_map(whole)
         offset = _address(array) - _address(whole)
         reduced = _ndarray.__new__, (kind, array.shape, array.dtype, whole, offset, array.strides)
-        names = _MAP_ATTRIBUTES if kind is not _ndarray else ()
+        names = MAP_ATTRIBUTES if kind is not _ndarray else ()
         steps = [Call(setattr, array, name, Call(getattr, whole, name)) for name in names]
         return followed_by(reduced, array, steps + [method(array, "setflags", False)] * (not _is_writable(array)))
 

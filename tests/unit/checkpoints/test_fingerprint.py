@@ -301,3 +301,11 @@ def test_arrow_columns_count_by_content_and_not_by_layout():
     encoded = [pa.array(list(text)).dictionary_encode() for text in ("aba", "abb", "cbc")]
     digests += map(digest, [*encoded, pa.table({"y": [1, 2, 3]}), pa.table({"x": [1, 2, 3]}, metadata={"a": "b"})])
     assert len(set(digests)) == len(digests)
+
+
+def test_the_attributes_of_an_array_change_its_hash():
+    variables = {"__name__": "__main__", "np": np}
+    exec("class Measured(np.ndarray): pass", variables)
+    bare, metres, miles = (np.zeros(2).view(variables["Measured"]) for _ in range(3))
+    metres.unit, miles.unit = "m", "mi"
+    assert len({digest(bare), digest(metres), digest(miles)}) == 3
