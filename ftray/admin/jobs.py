@@ -19,7 +19,7 @@ from ftray.admin.job_outcomes import driver_row
 from ftray.admin.job_records import Job, Outcome, Submission, key_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
-from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
+from ftray.gcs.state.namespaces import JOB_FILES, JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import NAMESPACE
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, NodeRecord, NodeState, Table
 from ftray.ids import HEAD_RESOURCE
@@ -84,18 +84,16 @@ class JobTable:
             raise not_found(job_id)
         raise ValueError(f"job {job_id} was not submitted but started with ftray.init(): use its own terminal")
 
-    def owner_of_files(self, job_id: str) -> tuple[str, bytes]:
-        """The name under which nodes keep a job's files, and the node that has run its entrypoint last, if any."""
+    def owners_of_files(self, job_id: str) -> tuple[list[str], bytes]:
+        """The names under which nodes keep a job's files, and the node that has run its entrypoint last, if any."""
         job = self._lookup(job_id)
         if job is None:
             if (driver := self._driver(job_id)) is None:
                 raise not_found(job_id)
-            return driver.job_id.hex(), b""
-        if not (job.submission.request.runtime_env or {}).get("working_dir"):
-            if job.drivers:  # Its driver may have uploaded a folder.
-                return job.drivers[-1].job_id.hex(), b""
+            return [driver.job_id.hex()], b""
+        if not (job.drivers or (job.submission.request.runtime_env or {}).get("working_dir")):
             raise ValueError(f"job {visible(job_id)} has no folder of its own: submit it with a working_dir")
-        return job.submission.supervisor.hex(), job.attempts[-1].node_id if job.attempts else b""
+        return _owners_of_files(job), job.attempts[-1].node_id if job.attempts else b""
 
     def stored(self, submission_id: str) -> Job | None:
         """The records as they are, even if the supervisor is dead."""
@@ -181,10 +179,9 @@ class JobTable:
         if job.outcome is None:
             raise ValueError(f"job {visible(job_id)} has not finished, so it cannot be deleted: stop it first")
         self._delete([job])
-        if (job.submission.request.runtime_env or {}).get("working_dir"):
+        if owners := _owners_of_files(job):
             nodes = self._connection.read_all(Table.NODES, cached=True).values()
-            query = DeleteJobFiles(job.submission.supervisor.hex())
-            queries = [(node.endpoint, query) for node in nodes if node.state is NodeState.ALIVE]
+            queries = [(node.endpoint, DeleteJobFiles(owners)) for node in nodes if node.state is NodeState.ALIVE]
             self._connection.ask(queries, DELETE_LOGS_TIMEOUT_S)
 
     def prune(self, count_max: int = FINISHED_MAX) -> None:
@@ -204,6 +201,8 @@ class JobTable:
             supervisor: ActorRecord | None = connection.read(Table.ACTORS, job.submission.supervisor)
             if supervisor is not None and supervisor.state is not ActorState.DEAD:  # A restart would run it again.
                 connection.command(KillActor(supervisor.actor_id, True, "its job was deleted"))
+            if (job.submission.request.runtime_env or {}).get("working_dir"):
+                connection.kv_delete(JOB_FILES, f"{job.submission.supervisor.hex()}/".encode(), prefix=True)
             connection.kv_delete(JOB_LOG_TAILS, job.submission.supervisor)
             connection.kv_delete(JOB_SUBMISSIONS, records.prefix_of(job.submission.submission_id), prefix=True)
             for attempt in job.attempts:
@@ -222,6 +221,13 @@ class JobTable:
         """The records of the live nodes among these."""
         nodes = (self._connection.read(Table.NODES, node_id, cached=True) for node_id in node_ids)
         return [node for node in nodes if node is not None and node.state is NodeState.ALIVE]
+
+
+def _owners_of_files(job: Job) -> list[str]:
+    """Without a `working_dir` of the job's, each driver has the folders that it has uploaded. The last comes first."""
+    if (job.submission.request.runtime_env or {}).get("working_dir"):
+        return [job.submission.supervisor.hex()]
+    return [driver.job_id.hex() for driver in reversed(job.drivers)]
 
 
 def _as_last_known(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:

@@ -51,8 +51,8 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
     NODE is an id or id prefix, a host name or an address, as in `ftray status`. The node gets no new work. Running
     tasks may finish until the deadline, then rerun elsewhere without using a retry. Actors restart elsewhere without
     using a restart. An actor that cannot restart, or fits no other node, is listed and lives until the deadline.
-    Objects and placement group bundles move to other nodes. Then the node stops. Repeating the command resets the
-    deadline.
+    Objects, placement group bundles and the files that jobs have written move to other nodes. Then the node stops.
+    Repeating the command resets the deadline.
 
     \b
     Examples:
@@ -112,7 +112,7 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
     if state["lost"]:
         lost = state["lost"]
         raise Failure(
-            f"{who} exited before it could move {_counts(lost)}",
+            "; ".join([f"{who} exited before it could move {_counts(lost)}", *map(visible, state["not_moved"])]),
             "a longer --deadline gives them time; lost results are reconstructed on demand",
             **answer,
             lost=lost,

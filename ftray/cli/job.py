@@ -337,16 +337,17 @@ def fetch(
 ) -> Answer:
     """Download the files that a job has written into its working directory, from all nodes.
 
-    PATHS select files and folders in that directory. By default, each node keeps the files of finished jobs for a day,
-    and up to 10 GiB of them. One command gets at most 10 GiB, and 10,000 files from each node.
+    PATHS select files and folders in that directory. By default, the files are kept for a day after the job's end. One
+    command gets at most 10 GiB, and 10,000 files from each node. If any file is missing, it gets the others and fails.
     """
-    answer = connect().fetch_job_files(job_id, output or re.sub(r"[^\w-]", "_", job_id)[:60] + "-files", paths)
-    if answer["problems"]:
-        saved = f"; the other files are in {visible(answer['destination'])}" if answer["files"] else ""
-        failure = Failure(plain("; ".join(answer["problems"])) + saved)
-        failure.details = answer
-        raise failure
-    return answer
+    from ftray.jobs.fetching import IncompleteFetchError
+
+    try:
+        return connect().fetch_job_files(job_id, output or re.sub(r"[^\w-]", "_", job_id)[:60] + "-files", paths)
+    except IncompleteFetchError as error:
+        failure = Failure(plain(error.reason))
+        failure.details = error.fetched
+        raise failure from None
 
 
 @_job_command("stop", _show_status)

@@ -179,8 +179,10 @@ class JobSubmissionClient:
         """Downloads the files that the job has created or changed in its working directory, from all nodes, into the
         folder `destination`. `paths` selects files and folders; the default is all. Existing files are replaced.
 
-        Returns a dict with `destination`, the `files` that were saved (`path`, `size_bytes` and `node_id`), and
-        `problems`, which has a sentence for whatever is missing. Raises ValueError for a path outside the job's folder.
+        Returns a dict with `destination`, the `files` that were saved (`path`, `size_bytes` and `node_id`), and an
+        empty list of `problems`. If any file is missing, it saves the others and raises JobRequestError, whose
+        attribute `fetched` is that dict with a sentence for each problem. Raises ValueError for a path outside the
+        job's folder.
         """
         _check_type("job_id", job_id, str, "a string")
         _check_type("paths", paths, (list, tuple), "a list")

@@ -11,15 +11,24 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
+from http import HTTPStatus
 from typing import Any, BinaryIO
 
 from ftray.admin.dashboard_client import JobRequestError, Transport
 from ftray.wire.paths import parts_inside
 
 
+class IncompleteFetchError(JobRequestError):
+    """Some files of a job are missing. The others were saved, and `fetched` has what the fetch would have returned."""
+
+    status_code = HTTPStatus.FAILED_DEPENDENCY
+    fetched: dict[str, Any]
+
+
 def fetch_files(transport: Transport, job_id: str, destination: str, paths: Sequence[str]) -> dict[str, Any]:
     wanted = ["/".join(parts_inside(path)) for path in paths]
-    listing = transport.json("GET", "/api/job_files", params={"job": job_id, "path": wanted})
+    query = {"job": job_id, "path": wanted}
+    listing = transport.request("GET", "/api/job_files", allowed=HTTPStatus.FAILED_DEPENDENCY, params=query).json()
     problems: list[str] = listing["problems"]
     for path in wanted:
         if not any(f"{file['path']}/".startswith(f"{path}/") for file in listing["files"]):
@@ -28,7 +37,7 @@ def fetch_files(transport: Transport, job_id: str, destination: str, paths: Sequ
     for file in listing["files"]:
         name = file["path"]
         while name in fetched:
-            name += f".node-{file['node_id'][:12]}"
+            name += f".node-{file['origin'][:12]}"
         try:
             size_bytes = _save(transport, job_id, file, target_of(destination, name))
         except (OSError, ValueError, JobRequestError) as error:
@@ -37,7 +46,14 @@ def fetch_files(transport: Transport, job_id: str, destination: str, paths: Sequ
             problems.append(f"{name!r} was not fetched: {error}")
         else:
             fetched[name] = {"path": name, "size_bytes": size_bytes, "node_id": file["node_id"]}
-    return {"destination": destination, "files": list(fetched.values()), "problems": problems}
+    answer = {"destination": destination, "files": list(fetched.values()), "problems": problems}
+    if problems:
+        reason = "; ".join(problems) + (f"; the other files are in {destination}" if fetched else "")
+        incomplete = IncompleteFetchError(reason)
+        incomplete.reason = reason
+        incomplete.fetched = answer
+        raise incomplete
+    return answer
 
 
 def target_of(destination: str, name: str) -> str:

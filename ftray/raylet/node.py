@@ -200,6 +200,7 @@ class Node:
             gpus=gpus,
             address=address,
             tls_dir=self._tls_dir,
+            job_files_root=self._storage.job_files_root,
             accelerators=self._accelerators,
             memory_bytes=min(each.limit_bytes for each in memory_readings(memory_groups())),
         )
@@ -267,6 +268,7 @@ class Node:
             raylet.processes,
             raylet.client_server,
             raylet.drain,
+            raylet.job_folders,
         )
         if hosting is not None:
             self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)

@@ -21,6 +21,7 @@ from ftray.ids import lease_base
 from ftray.memory.node.idle_owners import replace_idle_owners
 from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.driver_notices import DriverNotices
+from ftray.raylet.admin.job_file_handover import FileHandover
 from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.last_output import LastOutput
 from ftray.raylet.admin.metrics import NodeMetrics
@@ -80,6 +81,7 @@ from ftray.raylet.objects.transfers import Fetched, Requested, Sent, Transfers
 from ftray.raylet.objects.trimming import Trimmer
 from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.runtime_envs.environments import Environments
+from ftray.raylet.runtime_envs.job_folders import JobFolders
 from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.fork_client import ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.liveness import Liveness
@@ -175,7 +177,8 @@ class Raylet:
         self.slices: SliceReads = SliceReads(services, peers, store, transfers)
         self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
-        environments = self.environments = Environments(reactor, services, gcs, info.session_dir, clients)
+        job_folders = self.job_folders = JobFolders(reactor, services, info, status, gcs, clients)
+        environments = self.environments = Environments(reactor, services, gcs, info.session_dir, job_folders)
 
         first_lease = lease_base(node_id) if info.address else 0
         scheduler = LeaseScheduler(info.resources, first_lease, lambda: reactor.config)
@@ -232,7 +235,8 @@ class Raylet:
             reactor, info, status, gcs, peers, self.state_replica, demand.view.stays
         )
         self.job_logs = JobLogQueries(reactor, services, info, status, gcs)
-        drained = (self.eviction, self.migration, self.copy_maintenance, succession, self.job_logs)
+        job_files = FileHandover(reactor, services, info, gcs, peers, demand.view.stays, job_folders)
+        drained = (self.eviction, self.migration, self.copy_maintenance, succession, self.job_logs, job_files)
         self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, owners)
@@ -243,7 +247,7 @@ class Raylet:
         self.handover = Handover(reactor, self._socket_of, owners.is_pending)
         router = self.client_server.router
         queries = self.worker_queries = WorkerQueries(reactor, router)
-        self.last_output = LastOutput(processes, queries, router)
+        self.last_output = LastOutput(processes, queries, job_folders, router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
         self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
         utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
@@ -498,9 +502,10 @@ class Raylet:
         server.register(q.ReadJobLog, self.job_logs.on_read)
         server.register(q.DeleteJobLogs, self.job_logs.on_delete)
         server.register(q.OfferJobLogs, self.job_logs.on_offer)
-        server.register(q.ListJobFiles, self.environments.job_folders.on_list)
-        server.register(q.ReadJobFile, self.environments.job_folders.on_read)
-        server.register(q.DeleteJobFiles, self.environments.job_folders.on_delete)
+        server.register(q.ListJobFiles, self.job_folders.on_list)
+        server.register(q.ReadJobFile, self.job_folders.on_read)
+        server.register(q.DeleteJobFiles, self.job_folders.on_delete)
+        server.register(q.TakeJobFiles, self.job_folders.on_take)
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
@@ -597,7 +602,7 @@ class Raylet:
         self.processes.on_server_report.subscribe(self.preloading.on_report)
         self.preloading.on_spares_changed.subscribe(leases.dispatch_soon)
         self.jobs.on_job_ended.subscribe(self.preloading.on_job_ended)
-        self.jobs.on_job_ended.subscribe(self.environments.job_folders.on_job_ended)
+        self.jobs.on_job_ended.subscribe(self.job_folders.on_job_ended)
         self.jobs.on_job_ended.subscribe(self.processes.on_job_ended)
         self.jobs.on_remote_job.subscribe(self.preloading.on_remote_job)
         self.supervisor.on_reaped.subscribe(partial(succession.handle, succession.owners.on_reaped))
@@ -764,6 +769,8 @@ class Raylet:
 
     def on_registered(self, first: bool) -> None:
         """The GCS has accepted this node."""
+        if first:
+            self.job_folders.start()
         if first and self.info.address:
             self.demand.report_own()
             self._start_archive()
@@ -813,3 +820,4 @@ class Raylet:
         self.status.stopping = True
         self.client_server.stop_reading()
         self.processes.close()
+        self.job_folders.close()

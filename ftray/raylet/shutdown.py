@@ -26,6 +26,7 @@ from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.drain.draining import NodeDrain
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
+from ftray.raylet.runtime_envs.job_folders import JobFolders
 from ftray.raylet.workers.fork_messages import Terminating
 from ftray.raylet.workers.processes import Processes
 from ftray.session.spec import NodeSpec
@@ -80,6 +81,7 @@ class Shutdown:
         processes: Processes,
         client_server: ClientServer,
         draining: NodeDrain,
+        job_folders: JobFolders,
     ) -> None:
         self._reactor = reactor
         self._services = services
@@ -92,6 +94,7 @@ class Shutdown:
         self._processes = processes
         self._client_server = client_server
         self._draining = draining
+        self._job_folders = job_folders
 
     async def wait_for_request(self, on_ready: Callable[[], None]) -> None:
         """Calls `on_ready` once signals are handled, and returns when the node is to stop."""
@@ -177,6 +180,7 @@ class Shutdown:
         of_driver = self._spec.of_driver
         cluster_stays = not is_sole_head(self._hosting) and not self._status.orphaned
         if cluster_stays and self._membership.registered and (of_driver or not self._exit.code):
+            await self._job_folders.report_empty_folders()
             # The cluster would otherwise detect the exit later.
             cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
             results: list[Result] = []

@@ -12,12 +12,14 @@ effects.
 | owners of objects that others hold | transfer ownership once they are idle |
 | a copy of a durable actor's state | is replaced by one on another node (`durable/node/`) |
 | a copy of a submitted job's output | is sent to a head (`raylet/admin/job_log_handover.py`) |
+| the files that a job has written | are sent to another node (`raylet/admin/job_file_handover.py`) |
 | a connected driver | is waited for until `tasks_ms`, if at all |
 
 Rules
 - Each request is made once, and once more with force at its deadline.
 - The node exits when nothing is left. It reports and abandons the remainder at `limit_ms`, or after `STUCK_MS` without
   progress past `tasks_ms`. Owners get `OWNERS_STUCK_MS`, because no retry recovers their objects.
+- A node whose disk ends with it gives up jobs' files only at `limit_ms`.
 - Owners wait for their submitted tasks for half of that time. The rest is for the transfer.
 - If a node does not acknowledge its objects, they are sent again, to it or to another node.
 
@@ -71,6 +73,12 @@ class NodeContents(NamedTuple):
     records: int = 0
     """Owners on other nodes whose records are held here."""
     job_logs: int = 0
+    job_folders: int = 0
+    """Folders of jobs whose written files no other node has taken."""
+    job_bytes_sent: int = 0
+    """The count changes while a large folder is sent, which is progress too."""
+    disk_ends: bool = False
+    """Whether an autoscaler terminates the machine when the node exits."""
 
     def left(self) -> dict[str, int]:
         """Counts by kind, for display."""
@@ -83,6 +91,7 @@ class NodeContents(NamedTuple):
             "actor states": self.states,
             "records of owners": self.records,
             "logs of jobs": self.job_logs,
+            "job folders": self.job_folders,
             PROGRAMS: self.drivers,
         }
         return {what: count for what, count in counts.items() if count}
@@ -189,6 +198,8 @@ class Drain:
         return effects + self._send(here.objects, nodes)
 
     def _is_stuck(self, here: NodeContents, now_ms: float) -> bool:
+        if here.job_folders and here.disk_ends:
+            return False
         return now_ms - max(self._moved_ms, self.tasks_ms) >= (OWNERS_STUCK_MS if here.owners else STUCK_MS)
 
     def _send(self, objects: Mapping[bytes, Primary], nodes: Mapping[bytes, float]) -> list[Effect]:

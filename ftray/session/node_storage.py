@@ -18,6 +18,8 @@ class NodeStorage(Protocol):
 
     files: Files
     """The files of the GCS journal."""
+    job_files_root: str
+    """Where jobs' folders are, once the session is open."""
 
     def open_session(self, root: str | None, token: bytes) -> str:
         """Creates the session folder and returns its path. Raises SessionError."""
@@ -40,6 +42,7 @@ class LocalStorage:
 
     def __init__(self, environ: Mapping[str, str], config: Config) -> None:
         self.files: Files = OS_FILES
+        self.job_files_root = ""
         self._environ = environ
         self._config = config
         self._session_dir = ""
@@ -49,6 +52,7 @@ class LocalStorage:
         config = self._config
         folders.clean_dead_sessions(folders.checked_root(root), config.log_sessions_max, config.log_ended_bytes_max)
         scratch.sweep()
+        self.job_files_root = scratch.job_files_root(root)
         self._session_dir = folders.create_session(root)
         try:
             if spill_directory := self._environ.get("FTRAY_SPILL_DIRECTORY"):

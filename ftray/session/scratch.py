@@ -16,7 +16,9 @@ from collections.abc import Iterator
 from ftray.session import dir_lock, folders
 from ftray.session.dir_lock import State
 
+JOB_FILES = "job-files"
 _PREFIX = "program_"
+_LASTING_TMP = "/var/tmp"
 
 
 def make() -> str:
@@ -41,9 +43,22 @@ def make() -> str:
 
 def _named_root() -> str:
     """Scratch folders do not nest: a program that was pointed at one makes its own beside it."""
-    root = os.path.abspath(os.environ.get("FTRAY_SESSION_ROOT") or folders.default_root())
+    return _outside_scratch(os.environ.get("FTRAY_SESSION_ROOT") or folders.default_root())
+
+
+def _outside_scratch(root: str) -> str:
+    root = os.path.abspath(root)
     parent, name = os.path.split(root)
     return parent if name.startswith(_PREFIX) and dir_lock.state_of(root) is not None else root
+
+
+def job_files_root(session_root: str) -> str:
+    """Where the nodes of a session root keep jobs' files. These must outlive a scratch folder, and a reboot, which may
+    empty `/tmp`. In a container with a read-only root, `/var/tmp` is not writable."""
+    root = _outside_scratch(session_root)
+    if root == folders.default_root() and os.access(_LASTING_TMP, os.W_OK):
+        root = os.path.join(_LASTING_TMP, os.path.basename(root))
+    return os.path.join(root, JOB_FILES)
 
 
 def remove(made: str) -> None:

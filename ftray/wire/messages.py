@@ -272,6 +272,13 @@ class LogLines(Message, tag=47):
     """The worker's host, if it is not on the driver's node."""
 
 
+class FilesKept(Message, tag=85):
+    """To an exiting driver, before its last output: where a node keeps the files that its job has written there."""
+
+    path: str
+    host: str
+
+
 class WorkerAssigned(Message, tag=48):
     """To a worker: it belongs to this job from now on."""
 
@@ -428,6 +435,7 @@ ANY_MESSAGE = (
     | Registered
     | DeathCauseReply
     | LogLines
+    | FilesKept
     | WorkerAssigned
     | CreateActor
     | ExitWorker

@@ -340,7 +340,7 @@ class OfferJobLogs(StructQuery[dict[str, Ranges]]):
 
 class ListJobFiles(NodeQuery["answers.JobFileList"]):
     what = "job_files"
-    owner: HexId
+    owners: list[HexId]
     paths: tuple[str, ...] = ()
     """The files and folders to list. Empty means all."""
 
@@ -351,6 +351,7 @@ class ReadJobFile(StructQuery[tuple[bytes, int, int]]):
     what = "job_file_read"
     uses_msgpack = True
     owner: HexId
+    origin: HexId
     copy: HexId
     path: str
     offset: Position
@@ -363,7 +364,23 @@ class ReadJobFile(StructQuery[tuple[bytes, int, int]]):
 class DeleteJobFiles(NodeQuery[None]):
     what = "job_files_delete"
     changes_node = True
+    owners: list[HexId]
+
+
+class TakeJobFiles(NodeQuery[None]):
+    """One step of the transfer in which a draining node hands over a job's folder."""
+
+    what = "job_files_take"
+    sends_raw_bytes = True
+    transfer: HexId
     owner: HexId
+    origin: HexId
+    expires_s: float
+    pieces: list[tuple[HexId, str, Position, bytes]]
+    """The copy, encoded path, offset and data of each piece of a file."""
+    size_bytes: Count | None = None
+    """The size of all files. Only the first step has it."""
+    is_last: bool = False
 
 
 # --- log files, and the heads' copies of them (`archive.py`) ----------------------------------------------------------

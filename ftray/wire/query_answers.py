@@ -148,10 +148,10 @@ class JobLogPiece(TypedDict):
 
 
 class JobFileList(TypedDict):
-    files: list[tuple[str, str, int]]
-    """The copy, path and size of each file."""
-    removed: str
-    """Why the node no longer has the job's files, if it has removed them."""
+    folders: list[tuple[str, str, list[tuple[str, str, int]]]]
+    """The owner and origin of each folder, with the copy, encoded path and size of each file."""
+    expired: list[tuple[str, str]]
+    """The owners and origins of folders that the node has removed because of their age."""
 
 
 class LogFiles(TypedDict):

@@ -1,4 +1,4 @@
-"""Finds out whether a driver's program has failed, for the history of jobs, and tells it what its job has cost.
+"""Finds out whether a driver's program has failed, for the history of jobs, and tells it what its job has left.
 
 Role: shell. Python leaves an uncaught exception in `sys.last_value` before it runs `atexit` functions, so no hook is
 needed. A program may also call `shutdown` while an exception unwinds it, as in a `with` or `finally` block. That
@@ -18,12 +18,14 @@ from ftray.exceptions import FtrayError
 from ftray.history.events import Error, Event, clip
 from ftray.history.storage import VERSION, Batch, encode_batch
 from ftray.serialization.errors import describe_error
+from ftray.wire.messages import FilesKept
 from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
 TRACEBACK_CHARS_MAX = 4_000
 REPORT_TIMEOUT_S = 1.0
+PLACES_SHOWN = 3
 
 
 class _Pending:
@@ -71,6 +73,22 @@ def log_cost(runtime: Runtime) -> None:
             cost = node.ask(GetJobCost(runtime.job_id.hex()))
         if cost is not None and (cost["repeated_s"] or cost["waiting_s"]):
             log.warning("job %s: %s", runtime.job_id.hex(), describe_cost(cost))
+
+
+def log_kept_files(runtime: Runtime, kept: Sequence[FilesKept]) -> None:
+    """Says where the files are that tasks and actors have written into their copies of uploaded folders."""
+    if not kept:
+        return
+    host = system.hostname()
+    places = [each.path if each.host == host else f"{each.host}:{each.path}" for each in kept[:PLACES_SHOWN]]
+    if len(kept) > PLACES_SHOWN:
+        places.append(f"folders on {len(kept) - PLACES_SHOWN} more nodes")
+    log.warning(
+        "job %s has written files into its copy of the working directory. They are kept for %g h in %s",
+        runtime.job_id.hex(),
+        runtime.config.job_files_keep_ms / 3_600_000,
+        ", ".join(places),
+    )
 
 
 def report_if_uncaught(runtime: Runtime, heads: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from ftray import system
 from ftray.api.display.output import OutputPrinter
 from ftray.api.display.trace_files import TraceFiles
-from ftray.api.startup.job_outcome import job_failed, log_cost
+from ftray.api.startup.job_outcome import job_failed, log_cost, log_kept_files
 from ftray.config import Config
 from ftray.exceptions import (
     AuthenticationError,
@@ -303,7 +303,6 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
             core.runtime.flush()
     if connected:
         flush_before_exit(core.runtime, core.raylet.link)
-    if connected and (core.raylet.log_sink is not None or core.raylet.trace_sink is not None):
         block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.runtime.lock:
         if not core.runtime.closed:
@@ -316,6 +315,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     if core.objects.arena is not None:
         core.objects.arena.close()
     _unlink(parse_process_endpoint(core.runtime.endpoint).socket)
+    log_kept_files(core.runtime, core.raylet.kept_files)
     if connected and core.task_manager.costs.saw_loss:
         log_cost(core.runtime)
 

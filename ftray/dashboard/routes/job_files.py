@@ -5,6 +5,8 @@ Role: shell. A file is read in pieces, so a client can continue at another head,
 
 from __future__ import annotations
 
+from http import HTTPStatus
+
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
@@ -19,7 +21,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def listing(request: Request) -> Response:
-        return json_reply(files.listing(request.query_params.get("job", ""), request.query_params.getlist("path")))
+        answer = files.listing(request.query_params.get("job", ""), request.query_params.getlist("path"))
+        if answer["problems"]:
+            return json_reply({"error": "; ".join(answer["problems"]), **answer}, HTTPStatus.FAILED_DEPENDENCY)
+        return json_reply(answer)
 
     @user_errors()
     def read(request: Request) -> Response:

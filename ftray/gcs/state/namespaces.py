@@ -185,6 +185,13 @@ JOB_LOG_TAILS = _declare(
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.IF_MISSING,
 )
+JOB_FILES = _declare(
+    "job-files-v1",
+    key="hexadecimal id of a job or its supervisor, `/`, and that of a node on which the job may have written files",
+    value="the node's host name",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
 JOB_SUPERVISORS = _declare(
     "job-supervised-v1",
     key="job id of a running driver",

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ftray.raylet.admin.job_log_files import JobLogFiles
-from ftray.raylet.admin.query_relay import OutgoingQuery
+from ftray.raylet.admin.query_relay import ask_node
 from ftray.raylet.base.services import Services
-from ftray.wire.node_queries import OfferJobLogs, Relay, WriteJobLog
+from ftray.wire.node_queries import OfferJobLogs, WriteJobLog
 from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Reactor
 
@@ -22,7 +22,6 @@ log = logging.getLogger("ftray.raylet")
 
 A = TypeVar("A")
 
-CONNECT_TIMEOUT_S = 2.0
 TIMEOUT_S = 5.0
 
 
@@ -64,13 +63,4 @@ class Handover:
             start = offset + len(data)
 
     async def _ask(self, head: str, query: NodeQuery[A]) -> A:
-        """Raises OSError, or ValueError for a malformed answer."""
-        replies: list[tuple[str, str, bytes]] = []
-        with self._services.locked():
-            request = Relay.of(head, query, TIMEOUT_S, CONNECT_TIMEOUT_S)
-            OutgoingQuery(self._reactor, request, lambda *reply: replies.append(reply))
-        await self._services.wait_until(lambda: replies)
-        error, _, payload = replies[0]
-        if error:
-            raise ConnectionError(error)
-        return query.decode_answer(payload)
+        return await ask_node(self._reactor, self._services, head, query, TIMEOUT_S)

@@ -8,16 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.node_queries import Relay
+from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Link, Reactor
 
+A = TypeVar("A")
+
 TIMEOUT_MAX_S = 600.0
+CONNECT_TIMEOUT_S = 2.0
 
 
 class OutgoingQuery:
@@ -54,6 +60,22 @@ class OutgoingQuery:
             for timer in self._timers:
                 timer.cancel()
             self._link.close("the query has ended")
+
+
+async def ask_node(reactor: Reactor, services: Services, endpoint: str, query: NodeQuery[A], timeout_s: float) -> A:
+    """Sends a query from a task of the node. Raises ConnectionError, or ValueError for a malformed answer."""
+    replies: list[tuple[str, str, bytes]] = []
+    request = Relay.of(endpoint, query, timeout_s, CONNECT_TIMEOUT_S)
+    try:
+        with services.locked():
+            OutgoingQuery(reactor, request, lambda *reply: replies.append(reply))
+    except OSError as problem:
+        raise ConnectionError(f"cannot connect: {problem}") from None
+    await services.wait_until(lambda: replies)
+    error, _, payload = replies[0]
+    if error:
+        raise ConnectionError(error)
+    return query.decode_answer(payload)
 
 
 def _bounded(timeout_s: float) -> float:

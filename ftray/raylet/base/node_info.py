@@ -29,6 +29,8 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     token: bytes
     """The token at the node's start. The reactor's keyring has the present one."""
     tls_dir: str = ""
+    job_files_root: str = ""
+    """Where jobs' folders are. Empty in the simulator, which has none."""
     gpus: Gpus = NO_GPUS
     accelerators: dict[str, tuple[str, ...]] = {}
     """The ids of its devices other than GPUs, by resource."""

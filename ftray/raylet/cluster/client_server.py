@@ -125,7 +125,7 @@ class ClientServer:
         client.exit_reason = message.reason or ("its program ended" if client.driver else "it left")
         if not client.driver:
             self._pool.retire(client.worker_id)
-        elif self._jobs.receives_output(client):
+        else:
             self._relay.request_last_output(client, partial(self.on_last_output_due.emit, client))
 
     def _remove(self, client: Client, reason: str) -> None:

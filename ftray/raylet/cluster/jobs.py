@@ -122,9 +122,6 @@ class Jobs:
         described = JobKvPut(job_id, JOB_SETTINGS, job_id, settings, False)
         self._gcs.command(described, lambda result: committed(added[0] if added else result))
 
-    def receives_output(self, driver: Client) -> bool:
-        return driver.log_to_driver or driver.job_id in self._traces.jobs
-
     def on_driver_gone(self, driver: Client, cause: DeathCauseRecord | None) -> None:
         """Finishes the driver's job. The cause counts only if it did not announce its exit."""
         if driver.job_id in self._clients.jobs:

@@ -54,9 +54,9 @@ class DrainProgress(msgspec.Struct):
     """Set at the end: counts of the items that were not moved in time."""
     reason: str = ""
     staying: list[str] = []
-    """The actors that can't move, each with the reason."""
+    """The actors and files that can't move, each with the reason."""
     not_moved: list[str] = []
-    """Actors and tasks that were ended permanently at the deadline, each with the reason."""
+    """Actors and tasks that were ended permanently at the deadline, and files that stay here, each with the reason."""
 
 
 class Drainable(Protocol):

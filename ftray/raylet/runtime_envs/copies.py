@@ -1,9 +1,10 @@
 """Makes a job's copy of an unpacked package, and finds and reads the files that the job has written into it.
 
-Role: shell, stateless; every function blocks. Beside each copy lies its *baseline*, which has the stamp of each file
-as it was copied.
+Role: shell, stateless; every function blocks. A job's *folder* has a copy of each of its packages, named by the
+package's hash. Beside each copy lies its *baseline*, which has the stamp of each file as it was copied.
 
-Rule: only regular files inside the copy are listed or read. No link is followed, in any part of a path.
+Rules: only regular files inside a copy are listed or read. No link is followed, in any part of a path. A file appears
+in a copy only after the baseline has it, so a crash never makes an uploaded file count as written.
 
 Rejected: hard links instead of copies (a job that appends to a file would change the package).
 """
@@ -12,62 +13,81 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import stat
 from collections.abc import Iterator
 
 import msgspec
 
+from ftray.atomic_files import replacing, write_all
 from ftray.session.folders import remove_tree
 from ftray.wire.paths import parts_inside
-from ftray.wire.text import is_text
 
 NOT_OUTPUT = ("__pycache__", ".venv")
 PIECE_BYTES = 4 << 20
+_COPY_NAME = re.compile("[0-9a-f]+")
 _BACKDATE_NS = 2_000_000_000
 """File times are coarse, so a write right after the copy could otherwise leave the stamp as it was."""
 
 Stamp = tuple[int, int, int]
+"""A file's size, modification time and inode."""
+Written = tuple[str, str, Stamp]
+"""A file's copy, its path in that copy, and its stamp."""
 
 
 def make_copy(source: str, copy: str) -> None:
-    """Raises OSError, and then leaves no copy."""
+    """Makes the copy, or puts back what `trim` has removed from it. Raises OSError."""
     import shutil  # All nodes import this module, but few copy a package.
 
-    baseline: dict[bytes, Stamp] = {}
+    baseline = _read_baseline(copy)
+    part = f"{copy}.part"
 
     def copy_file(original: str, path: str) -> None:
+        name = path[len(part) + 1 :]
+        if os.fsencode(name) in baseline or os.path.lexists(os.path.join(copy, name)):
+            return
         shutil.copy(original, path)
         status = os.stat(path)
         os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns - _BACKDATE_NS))
-        baseline[os.fsencode(path[len(copy) + 1 :])] = _stamp(os.stat(path))
+        baseline[os.fsencode(name)] = _stamp(os.stat(path))
 
     try:
-        shutil.copytree(source, copy, copy_function=copy_file, dirs_exist_ok=True)
-        with open(f"{copy}.baseline", "wb") as file:
-            file.write(msgspec.msgpack.encode(baseline))
-    except OSError:
-        remove_tree(copy)
-        raise
+        shutil.copytree(source, part, copy_function=copy_file, dirs_exist_ok=True)
+        _write_baseline(copy, baseline)
+        if os.path.lexists(copy):
+            shutil.copytree(part, copy, copy_function=os.rename, dirs_exist_ok=True)
+        else:
+            os.rename(part, copy)
+    finally:
+        remove_tree(part)
 
 
-def written_files(copy: str) -> Iterator[tuple[str, int]]:
-    """The path and size of each file that is new or changed. Without a baseline, that is every file."""
-    baseline: dict[bytes, Stamp] = {}
-    with contextlib.suppress(OSError, ValueError), open(f"{copy}.baseline", "rb") as file:
-        baseline = msgspec.msgpack.decode(file.read(), type=dict[bytes, Stamp])
-    for path, status in _files(copy, NOT_OUTPUT):
-        if is_text(path) and baseline.get(os.fsencode(path)) != _stamp(status):
-            yield path, status.st_size
+def written_files(folder: str) -> Iterator[Written]:
+    """The files that are new or changed in a job's folder. In a copy without a baseline, that is every file."""
+    for name in _copies(folder):
+        baseline = _read_baseline(os.path.join(folder, name))
+        for path, stamp in _files(os.path.join(folder, name)):
+            if baseline.get(os.fsencode(path)) != stamp:
+                yield name, path, stamp
 
 
-def size_to_keep(copies: list[str]) -> int | None:
-    """The size of a finished job's copies, or None if it has written nothing. Removes what `uv run` has installed."""
-    if not any(next(written_files(copy), None) for copy in copies):
-        return None
-    for copy in copies:
-        if not os.path.islink(copy):
-            remove_tree(os.path.join(copy, ".venv"))
-    return sum(status.st_size for copy in copies for _, status in _files(copy, ()))
+def has_written_files(folder: str) -> bool:
+    return next(written_files(folder), None) is not None
+
+
+def trim(folder: str) -> None:
+    """Removes the unchanged files of a job's folder, and what `uv run` has installed. Raises OSError."""
+    for name in _copies(folder):
+        copy = os.path.join(folder, name)
+        remove_tree(os.path.join(copy, ".venv"))
+        baseline = _read_baseline(copy)
+        try:
+            for path, stamp in _files(copy):
+                if baseline.get(os.fsencode(path)) == stamp:
+                    os.unlink(os.path.join(copy, path))
+                    del baseline[os.fsencode(path)]
+        finally:
+            _write_baseline(copy, baseline)
 
 
 def read_piece(copy: str, path: str, offset: int) -> tuple[bytes, int, int]:
@@ -87,19 +107,52 @@ def read_piece(copy: str, path: str, offset: int) -> tuple[bytes, int, int]:
     return data, status.st_size, status.st_mtime_ns
 
 
+def append_piece(copy: str, path: str, offset: int, data: bytes) -> None:
+    """Adds to a file that another node hands over. Raises OSError and ValueError."""
+    target = os.path.join(copy, *parts_inside(path))
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    with open(target, "ab") as file:
+        if file.tell() != offset:
+            raise ValueError(f"a part of {path!r} is missing")
+        file.write(data)
+
+
+def _copies(folder: str) -> list[str]:
+    try:
+        with os.scandir(folder) as entries:
+            return sorted(x.name for x in entries if _COPY_NAME.fullmatch(x.name) and x.is_dir(follow_symlinks=False))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def _read_baseline(copy: str) -> dict[bytes, Stamp]:
+    with contextlib.suppress(OSError, ValueError), open(f"{copy}.baseline", "rb") as file:
+        return msgspec.msgpack.decode(file.read(), type=dict[bytes, Stamp])
+    return {}
+
+
+def _write_baseline(copy: str, baseline: dict[bytes, Stamp]) -> None:
+    with replacing(f"{copy}.baseline") as fd:
+        write_all(fd, msgspec.msgpack.encode(baseline))
+
+
 def _stamp(status: os.stat_result) -> Stamp:
     return status.st_size, status.st_mtime_ns, status.st_ino
 
 
-def _files(top: str, skipped: tuple[str, ...]) -> Iterator[tuple[str, os.stat_result]]:
-    ahead = [] if os.path.islink(top) else [""]
+def _files(top: str) -> Iterator[tuple[str, Stamp]]:
+    """Raises OSError for a folder that cannot be read, since it may have results."""
+    ahead = [""]
     while ahead:
         inner = ahead.pop()
         # A running job removes files and folders meanwhile.
-        with contextlib.suppress(OSError), os.scandir(os.path.join(top, inner)) as entries:
+        with (
+            contextlib.suppress(FileNotFoundError, NotADirectoryError),
+            os.scandir(os.path.join(top, inner)) as entries,
+        ):
             for entry in entries:
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(FileNotFoundError):
                     if entry.is_file(follow_symlinks=False):
-                        yield inner + entry.name, entry.stat(follow_symlinks=False)
-                    elif entry.is_dir(follow_symlinks=False) and entry.name not in skipped:
+                        yield inner + entry.name, _stamp(entry.stat(follow_symlinks=False))
+                    elif entry.is_dir(follow_symlinks=False) and entry.name not in NOT_OUTPUT:
                         ahead.append(f"{inner}{entry.name}/")

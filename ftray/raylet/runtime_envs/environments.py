@@ -33,12 +33,11 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
 from ftray.hash_seed import SEED_VARIABLE, parse_seed
-from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.services import Services
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, run_installer
 from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
-from ftray.raylet.runtime_envs.plans import JOB_FOLDERS, Plan, plan_for
+from ftray.raylet.runtime_envs.plans import Plan, plan_for
 from ftray.requirements import sent_files
 from ftray.runtime_env import (
     FILES_OWNER_VARIABLE,
@@ -195,12 +194,9 @@ def _needs_plan(env: RuntimeEnv) -> bool:
 
 class Environments:
     def __init__(
-        self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str, clients: Clients
+        self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str, job_folders: JobFolders
     ) -> None:
-        def is_running(job_id: bytes) -> bool:
-            return (job := clients.jobs.get(job_id)) is not None and not job.ended
-
-        self.job_folders = JobFolders(reactor, services, os.path.join(session_dir, JOB_FOLDERS), is_running)
+        self._job_folders = job_folders
         self._reactor = reactor
         self._services = services
         self._gcs = gcs
@@ -236,7 +232,7 @@ class Environments:
         for text in environment.timeouts_ms:
             del self._by_text[text, environment.job_id]
         if environment.job_folder is not None:
-            self.job_folders.drop(environment.job_folder)
+            self._job_folders.drop(environment.job_folder)
         for part in environment.parts:
             self._parts.move_to_end(part.name)
             part.users -= 1
@@ -261,7 +257,7 @@ class Environments:
             for field, value in (("working_dir", env.get("working_dir")), *modules):
                 if value is not None and (not isinstance(value, str) or PACKAGE_URI.fullmatch(value) is None):
                     raise ValueError(f"{field} {value!r} of the runtime environment is not packed")
-            if not re.fullmatch("[0-9a-f]{0,32}", env.env_vars().get(FILES_OWNER_VARIABLE, "")):
+            if not re.fullmatch("([0-9a-f]{32})?", env.env_vars().get(FILES_OWNER_VARIABLE, "")):
                 raise ValueError(f"{FILES_OWNER_VARIABLE} is ftray's own: remove it from the runtime environment")
             environment = self.by_key[key] = Environment(key, env, job_id, self._own_hash_seed(env))
         self._by_text[text, job_id] = environment
@@ -379,10 +375,7 @@ class Environments:
             part.users += 1
         if plan.copies:
             owner = plan.env.env_vars().get(FILES_OWNER_VARIABLE) or environment.job_id.hex() or environment.key
-            content = environment.packages[plan.copies[-1]].digest.hex()
-            environment.job_folder = self.job_folders.hold(owner, environment.job_id, content)
-            if uri := plan.start[0]:
-                environment.job_folder.working_dirs.add(environment.packages[uri].digest.hex())
+            environment.job_folder = self._job_folders.hold(owner, environment.job_id)
 
     def _fetch_all(self, environment: Environment, done: Done) -> None:
         missing = len(environment.packages)
@@ -403,7 +396,7 @@ class Environments:
             done("")
         else:
             sources = [environment.packages[uri].folder for uri in environment.plan.copies]
-            self._services.start(self.job_folders.copy, environment.job_folder, sources, done)
+            self._services.start(self._job_folders.copy, environment.job_folder, sources, done)
 
     def _on_built(self, part: Part, error: str, size_bytes: int) -> None:
         waiters, part.waiters = part.waiters, []

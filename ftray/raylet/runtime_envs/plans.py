@@ -24,9 +24,8 @@ from ftray.raylet.runtime_envs.installations import installation_key
 from ftray.raylet.workers.other_python import Command
 from ftray.requirements import absolute_paths, sent_files, sent_name
 from ftray.runtime_env import RuntimeEnv, expand
+from ftray.session.scratch import JOB_FILES
 
-JOB_FOLDERS = "environments/jobs"
-"""Where a session folder has the jobs' copies of their files."""
 STAMPED_FILES_MAX = 20_000
 _WRITTEN_BY_BUILDS = ("build", "__pycache__", "target")
 
@@ -110,7 +109,7 @@ def plan_for(env: RuntimeEnv) -> Plan:
     sites = list(project.sites)
     if sites and not plan.command:
         # The environment of a job's `uv run` goes with that job's files, whereas an installation serves later jobs.
-        lasts = project.problem or not any(f"/{JOB_FOLDERS}/" in site for site in sites)
+        lasts = project.problem or not any(f"/{JOB_FILES}/node_" in site for site in sites)
         if lasts and all(map(is_here, project.sites.values())):
             plan.linked_sites = [] if set(sites) <= set(map(os.path.realpath, sys.path)) else sites
         elif project.packages is None:

@@ -38,6 +38,7 @@ class SimStorage:
     def __init__(self, machine: Machine) -> None:
         sim = machine.scheduler.sim
         self.files: Files = SimFiles(machine.disk, lambda ms: system.sleep(ms / 1000.0), lambda: sim.now_ms)
+        self.job_files_root = ""
         self.description: dict[str, Any] = {}
 
     def open_session(self, root: str | None, token: bytes) -> str:

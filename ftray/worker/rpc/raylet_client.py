@@ -51,6 +51,7 @@ class RayletClient:
         """Why the node is stopping, if it has reported that."""
         self.output_ended: Answer = Answer()
         """Set after a driver unregisters, once the raylet has sent all worker output."""
+        self.kept_files: list[m.FilesKept] = []
         self._pending: PendingRequests[Any, bytes] = PendingRequests()
         self._failure: BaseException | None = None
         """Why the pending requests were answered with None."""
@@ -74,6 +75,7 @@ class RayletClient:
             router.register_with_payload(reply, self.on_reply)
         router.register_with_payload(m.Registered, self._on_registered)
         router.register(m.LogLines, self._on_log_lines)
+        router.register(m.FilesKept, self.kept_files.append)
         router.register(m.TraceEvents, self._on_trace_events)
         if runtime.is_driver:
             router.register(m.ExitWorker, self._on_node_stopping)

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from support.submitted_jobs import cli, client_of, eventually, finished
+from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
-from ftray.cluster_utils import Cluster
+from ftray.admin.jobs import JobTable
+from ftray.cluster_utils import Cluster, NodeProcess
+from ftray.gcs.state.namespaces import JOB_FILES
 from ftray.job_submission import JobRequestError, JobSubmissionClient
+from ftray.jobs.fetching import IncompleteFetchError
+from ftray.session.folders import remove_tree
+from ftray.session.scratch import job_files_root
 from ftray.wire.tokens import Tokens
 
 pytestmark = pytest.mark.heavy
@@ -48,6 +59,17 @@ def run(client: JobSubmissionClient, folder: Path, command: str) -> tuple[str, s
     return job, logs
 
 
+def problems_of(client: JobSubmissionClient, job: str, destination: Path, paths: Sequence[str] = ()) -> list[str]:
+    with pytest.raises(IncompleteFetchError) as failure:
+        client.fetch_job_files(job, destination, paths)
+    problems: list[str] = failure.value.fetched["problems"]
+    return problems
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {str(each.relative_to(folder)): each.read_bytes() for each in folder.rglob("*") if each.is_file()}
+
+
 def test_jobs_do_not_see_each_other_s_writes(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
     client = client_of(cluster)
     jobs = {month: run(client, upload, f"echo {month} >> log")[0] for month in ("may", "june")}
@@ -71,12 +93,12 @@ def test_paths_cannot_leave_the_folder(cluster: Cluster, upload: Path, tmp_path:
     job, _ = run(client, upload, f"ln -s {upload} folder; ln -s {upload}/log link; mkfifo pipe; mkdir a; touch a/b")
     (file,) = client.transport.json("GET", "/api/job_files", params={"job": job})["files"]
     assert file["path"] == "a/b"
-    for path in ("folder/log", "link", "pipe", "a", f"../{file['copy']}.baseline", f"{upload}/log", "", "a\0"):
+    for path in ("folder/log", "link", "pipe", "a", "../label.1", f"{upload}/log", "", "a\0"):
         with pytest.raises(JobRequestError, match="cannot be read"):
             client.transport.request("GET", "/api/job_files/read", params={**file, "job": job, "path": path})
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "a").symlink_to(upload)
-    missing, outside = client.fetch_job_files(job, tmp_path / "out", ["a", "link"])["problems"]
+    missing, outside = problems_of(client, job, tmp_path / "out", ["a", "link"])
     assert "'link'" in missing and "outside" in outside and not (upload / "b").exists()
 
 
@@ -88,28 +110,209 @@ def test_a_viewer_gets_no_files(cluster: Cluster) -> None:
             viewer.transport.request("GET", route)
 
 
-def test_a_node_keeps_only_written_folders_within_its_limit(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
+def test_a_node_keeps_only_written_files_whatever_their_size(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
     client = client_of(cluster)
-    (upload / "main.py").unlink()  # No other test has these files.
+    (upload / "main.py").write_text(cluster.heads[0].node_id)  # No other test has these files, nor an earlier run.
     unchanged = run(client, upload, "pwd -P")[1].strip()
     eventually(lambda: not os.path.exists(unchanged))
-    command = f"truncate -s {LIMIT_BYTES * 2 // 3} data; pwd -P"
-    older = run(client, upload, command)
-    assert older[1].strip() == unchanged  # Checkpoints that depend on `__file__` stay valid.
-    (upload / "log").unlink()
-    newer = run(client, upload, command)
-    eventually(lambda: not os.path.exists(older[1].strip()))
-    assert "job_files_bytes_max" in client.fetch_job_files(older[0], tmp_path)["problems"][0]
-    assert os.path.exists(newer[1].strip())
-    client.delete_job(newer[0])
-    eventually(lambda: not os.path.exists(newer[1].strip()))
+    command = f"truncate -s {LIMIT_BYTES * 2 // 3} large; pwd -P"
+    older, folder = run(client, upload, command)
+    assert folder.strip() == unchanged  # Checkpoints that depend on `__file__` stay valid.
+    newer = run(client, upload, command)[0]
+    root = Path(job_files_root(cluster.session_root))
+
+    def kept() -> list[list[str]]:
+        return [os.listdir(each.parent) for each in root.glob(f"job_*/{Path(unchanged).name}/large")]
+
+    eventually(lambda: kept() == [["large"], ["large"]])
+    assert [file["path"] for file in client.fetch_job_files(older, tmp_path)["files"]] == ["large"]
+    with connect(cluster) as connection:
+        keys = len(connection.kv_scan(JOB_FILES))
+        client.delete_job(newer)
+        assert len(connection.kv_scan(JOB_FILES)) == keys - 1
+    eventually(lambda: kept() == [["large"]])
+
+
+def test_a_name_that_cannot_be_fetched_is_reported(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
+    client = client_of(cluster)
+    job, _ = run(client, upload, r"""touch "$(printf 'caf\351')" """)
+    (problem,) = problems_of(client, job, tmp_path)
+    assert "caf" in problem and "UTF-8" in problem
 
 
 @pytest.mark.slow
 @pytest.mark.long
 def test_files_expire(upload: Path, tmp_path: Path) -> None:
     with Cluster(heads=1, nodes=0, include_dashboard=True, config={"job_files_keep_ms": 1}) as cluster:
-        job, folder = run(client_of(cluster), upload, "touch out; pwd -P")
-        eventually(lambda: not os.path.exists(folder.strip()))
+        job, _ = run(client_of(cluster), upload, "touch out")
+        pattern = f"job_*_{cluster.heads[0].node_id[:12]}"
+        eventually(lambda: not list(Path(job_files_root(cluster.session_root)).glob(pattern)))
         done = cli(cluster, "fetch", job, "-o", str(tmp_path))
         assert done.returncode == 1 and "job_files_keep_ms" in done.stderr
+
+
+# --- nodes that leave -------------------------------------------------------------------------------------------------
+
+WRITES_ON_OTHER = """
+import ftray, pathlib, sys, time
+
+@ftray.remote(resources={"other": 1})
+def work():
+    exec(code, {"pathlib": pathlib})
+
+code = sys.argv[1]
+pathlib.Path("by_driver").write_text("driver")
+ftray.get(work.remote())
+print("written", flush=True)
+time.sleep(float(sys.argv[2]))
+"""
+WRITE = "pathlib.Path('d').mkdir(); pathlib.Path('d/large').write_bytes(b'x' * 5_000_000); open('empty', 'w')"
+WRITTEN = {"by_driver": b"driver", "d/large": b"x" * 5_000_000, "empty": b""}
+
+
+@pytest.fixture
+def other(cluster: Cluster) -> Iterator[NodeProcess]:
+    node = cluster.add_node(num_cpus=1, resources={"other": 1})
+    yield node
+    if node in cluster.nodes:
+        cluster.remove_node(node, signal.SIGINT)
+
+
+def start_job(cluster: Cluster, upload: Path, task: str, stays_s: float = 0) -> str:
+    """Runs a job on the head, and returns once its task has run on the node `other`."""
+    (upload / "main.py").write_text(WRITES_ON_OTHER)
+    client = client_of(cluster)
+    job = client.submit_job(
+        entrypoint=f'python main.py "{task}" {stays_s}',
+        runtime_env={"working_dir": upload},
+        entrypoint_resources={"node:__internal_head__": 0.001},
+    )
+    assert any("written" in text for text in client.follow_job_logs(job)), client.get_job_logs(job)
+    if not stays_s:
+        finished(client, job)
+    return job
+
+
+def destroy_disk(cluster: Cluster, node: NodeProcess) -> None:
+    """All nodes of a test cluster have one disk, from which the others would adopt a dead node's folders."""
+    root = Path(job_files_root(cluster.session_root))
+    for path in (*root.glob(f"job_*_{node.node_id[:12]}"), *root.glob(f"node_{node.node_id}")):
+        remove_tree(str(path))
+
+
+def wait_until_dead(cluster: Cluster, node: NodeProcess) -> None:
+    with connect(cluster) as connection:
+        eventually(lambda: not JobTable(connection).live([bytes.fromhex(node.node_id)]))
+
+
+@pytest.mark.parametrize("stays_s", [0, 600], ids=["finished", "running"])
+def test_a_drain_hands_the_files_over(
+    cluster: Cluster, other: NodeProcess, upload: Path, tmp_path: Path, stays_s: float
+) -> None:
+    job = start_job(cluster, upload, WRITE, stays_s)
+    if stays_s:
+        cluster.remove_node(other, signal.SIGTERM)
+    else:
+        assert "nothing was lost" in cli(cluster, other.node_id, "--yes", group="drain").stdout
+        other.wait()
+    assert not list(Path(job_files_root(cluster.session_root)).glob(f"job_*_{other.node_id[:12]}"))
+    client_of(cluster).fetch_job_files(job, tmp_path / "out")
+    assert contents(tmp_path / "out") == WRITTEN
+    client_of(cluster).stop_job(job)
+
+
+@pytest.mark.slow
+@pytest.mark.waits
+def test_a_drain_says_where_files_remain(cluster: Cluster, other: NodeProcess, upload: Path) -> None:
+    too_large = shutil.disk_usage(cluster.session_root).total  # The file is sparse.
+    start_job(cluster, upload, f"open('huge', 'w').truncate({too_large})")
+    done = cli(cluster, other.node_id, "--yes", "--deadline=0", group="drain")
+    assert done.returncode == 1 and "nothing was lost" not in done.stdout and "more than half" in done.stderr
+    other.wait()
+    (huge,) = Path(re.findall(r"which remain in (\S+)", done.stderr)[-1]).glob("*/huge")
+    huge.unlink()
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_another_node_of_the_machine_serves_the_files(
+    cluster: Cluster, other: NodeProcess, upload: Path, tmp_path: Path, signum: int
+) -> None:
+    job = start_job(cluster, upload, WRITE, 600)
+    cluster.remove_node(other, signum)
+    wait_until_dead(cluster, other)
+    client_of(cluster).fetch_job_files(job, tmp_path / "out")
+    assert contents(tmp_path / "out") == WRITTEN
+    client_of(cluster).stop_job(job)
+
+
+def test_a_fetch_names_the_lost_node_and_gets_the_rest(
+    cluster: Cluster, other: NodeProcess, upload: Path, tmp_path: Path
+) -> None:
+    job = start_job(cluster, upload, WRITE)
+    cluster.remove_node(other, signal.SIGINT)
+    destroy_disk(cluster, other)
+    done = cli(cluster, "fetch", job, "-o", str(tmp_path / "out"))
+    assert done.returncode == 1 and other.node_id[:12] in done.stderr and "SIGINT arrived" in done.stderr
+    assert contents(tmp_path / "out") == {"by_driver": b"driver"}
+    with pytest.raises(JobRequestError, match=f"424.*{other.node_id[:12]}"):
+        client_of(cluster).transport.json("GET", "/api/job_files", params={"job": job})
+
+
+@pytest.mark.parametrize(("stays_s", "signum"), [(0, signal.SIGKILL), (600, signal.SIGINT)])
+def test_a_lost_node_without_written_files_is_not_missed(
+    cluster: Cluster, other: NodeProcess, upload: Path, tmp_path: Path, stays_s: float, signum: int
+) -> None:
+    job = start_job(cluster, upload, "pass", stays_s)
+    if not stays_s:
+        with connect(cluster) as connection:
+            eventually(lambda: not any(other.node_id.encode() in key for key in connection.kv_scan(JOB_FILES)))
+    cluster.remove_node(other, signum)
+    destroy_disk(cluster, other)
+    wait_until_dead(cluster, other)
+    client_of(cluster).fetch_job_files(job, tmp_path / "out")
+    assert contents(tmp_path / "out") == {"by_driver": b"driver"}
+    client_of(cluster).stop_job(job)
+
+
+def test_the_files_of_all_drivers_of_a_job_are_fetched(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
+    (upload / "main.py").write_text(PROGRAM)
+    client = client_of(cluster)
+    job = client.submit_job(entrypoint=f"cd {upload} && python main.py first && python main.py second")
+    assert finished(client, job)[0].status == "SUCCEEDED"
+    client.fetch_job_files(job, tmp_path / "out")
+    assert contents(tmp_path / "out")["model.txt"] == b"second"
+    assert sorted(contents(tmp_path / "out").values()) == [b"first", b"second"]
+
+
+# --- programs that are no submitted jobs ------------------------------------------------------------------------------
+
+PROGRAM = """
+import ftray, pathlib, sys
+from ftray.cluster_utils import Cluster
+
+text = sys.argv[1]
+if text == "in a cluster":
+    cluster = Cluster(heads=1, nodes=0)
+    cluster.add_node(num_cpus=1, resources={"other": 1})
+    cluster.connect(runtime_env={"working_dir": "."}, log_to_driver=False)
+else:
+    ftray.init(runtime_env={"working_dir": "."})
+write = ftray.remote(lambda: text and pathlib.Path("model.txt").write_text(text))
+ftray.get(write.options(resources={"other": 1} if text == "in a cluster" else {}).remote())
+if text == "in a cluster":
+    cluster.shutdown()
+"""
+
+
+@pytest.mark.parametrize("text", ["alone", "in a cluster", ""])
+def test_a_program_says_where_its_tasks_have_written(upload: Path, text: str) -> None:
+    (upload / "main.py").write_text(PROGRAM)
+    with tempfile.TemporaryDirectory() as root:
+        environ = os.environ | {"FTRAY_SESSION_ROOT": root}
+        command = [sys.executable, "main.py", text]
+        done = subprocess.run(command, cwd=upload, env=environ, capture_output=True, text=True, check=True)
+        if text:
+            (line,) = done.stderr.splitlines()
+            assert contents(Path(line.partition("kept for 24 h in ")[2])) == {"model.txt": text.encode()}
+        else:
+            assert done.stderr == "" and os.listdir(job_files_root(root)) == []

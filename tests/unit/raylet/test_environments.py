@@ -69,7 +69,7 @@ def demand(class_id: int, want: int, environment: str = "", first: bool = True) 
 
 def folders(node: NodeProcess) -> set[str]:
     root = Path(node.ready["session_dir"], "environments")
-    return {name for name in os.listdir(root) if ".old-" not in name} - {"jobs"} if root.exists() else set()
+    return {name for name in os.listdir(root) if ".old-" not in name} if root.exists() else set()
 
 
 def said(env: Any) -> str:

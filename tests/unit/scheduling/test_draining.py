@@ -121,3 +121,19 @@ def test_a_slow_owner_is_waited_for_longer_than_anything_else():
     assert drain.plan(here, NODES, 0) == [StartOwnerTransfer(b"w")]
     assert drain.plan(here, NODES, 2 * STUCK_MS) == []
     assert drain.plan(here, NODES, OWNERS_STUCK_MS) == [Finish({"owners": 1})]
+
+
+def test_a_large_folder_of_a_job_is_waited_for_while_it_moves() -> None:
+    drain = Drain(0, 0)
+    for step in range(4):
+        assert drain.plan(NodeContents(job_folders=1, job_bytes_sent=step), NODES, step * STUCK_MS) == []
+    assert drain.plan(NodeContents(job_folders=1, job_bytes_sent=3), NODES, 4 * STUCK_MS) == [
+        Finish({"job folders": 1})
+    ]
+
+
+def test_a_machine_of_an_autoscaler_stays_while_it_has_the_only_copy_of_files() -> None:
+    drain = Drain(0, 0)
+    for now_ms in (0, 1_000 * STUCK_MS):
+        assert drain.plan(NodeContents(job_folders=1, disk_ends=True), NODES, now_ms) == []
+    assert drain.plan(NodeContents(disk_ends=True), NODES, 1_001 * STUCK_MS) == [Finish({})]
