@@ -216,6 +216,7 @@ class ActorClass(Makes[T, P]):
         if len(place) > GROUP_ID_BYTES and not is_placed(options):
             return self.options(**captured(place, options)).remote(*args, **kwargs)  # type: ignore[no-any-return]
         definition = self._ftray_definition
+        core.functions.note_use(definition.cls)
         known = definition.inspected()
         facts = self._ftray_handle_facts(known)
         actor_facts.check_groups(facts)

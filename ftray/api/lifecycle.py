@@ -704,6 +704,8 @@ def _find(address: str) -> dict[str, Any] | None:
 def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = True) -> None:
     """Ends the session. Everything that it started has stopped on return. Does nothing without a session.
 
+    Unfinished tasks and actor calls end too, and one warning names them.
+
     `wait_for_processes` and `_exiting_interpreter` are Ray's, and change nothing.
     """
     global _session, _node, _lost_reason
@@ -720,6 +722,8 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             core = session._ftray_core
             cluster_ends = _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
+            if failure is None and isinstance(sys.exception(), SystemExit | None) and not core.runtime.closed:
+                _warn_of_unfinished(core, cluster_ends)
             if core.is_client:
                 core.leave(failure)
             else:
@@ -735,6 +739,16 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             session._ftray_printer.close()
         if session._ftray_trace is not None:
             session._ftray_trace.close()
+
+
+def _warn_of_unfinished(core: Any, cluster_ends: bool) -> None:
+    if core.is_client or core.submitter.table.by_id:  # Most programs need not import it.
+        from ftray.api.startup.unfinished_work import warn_of_unfinished
+
+        if core.is_client:
+            core.runtime.tell(warn_of_unfinished, core.functions.internal_names, False)
+        else:
+            warn_of_unfinished(core, core.functions.internal_names, cluster_ends)
 
 
 def is_initialized() -> bool:

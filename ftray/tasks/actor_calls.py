@@ -83,7 +83,7 @@ class ActorCalls:
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
         "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call", "charges", "_process",
-        "latest_id",
+        "latest_id", "is_detached",
     )  # fmt: skip
 
     def __init__(
@@ -121,6 +121,7 @@ class ActorCalls:
         """The lanes of concurrency groups, created on first use."""
         self.grouped = 0
         """The number of calls in flight that have a concurrency group."""
+        self.is_detached = False
         self.out_of_order = False
         self.waiting: dict[bytes, TaskRecord] = {}
         """Reruns and out-of-order calls with pending arguments, and PAUSED calls whose retries are delayed."""

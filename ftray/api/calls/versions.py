@@ -125,6 +125,7 @@ class Snapshot:
     """A remote function as it is between two changes of what it reads. All its option sets share the snapshot."""
 
     def __init__(self, core: Core, function: Any, earlier: Snapshot | None) -> None:
+        core.functions.note_use(function)
         self._function = function
         self.watch: Watch | None = watch_of(function, core.runtime.config, earlier and earlier.watch)
         self.version: Version | None = None

@@ -18,6 +18,7 @@ from ftray.api.calls.redefinitions import begin_cell
 from ftray.api.display.tracebacks import format_uncaught, is_shortened
 from ftray.api.startup.project_sending import project_has_grown
 from ftray.api.startup.reloading import EditedModules, use_edited_code
+from ftray.api.startup.unfinished_work import describe
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES
 from ftray.tasks.records import TaskRecord
@@ -26,7 +27,6 @@ from ftray.worker.core import Core, core_or_none
 
 CHECK_S = 1.0
 """How often a cell that follows an interrupt is checked for a wait behind the interrupted work."""
-NAMES_MAX = 3
 REMEDY = "ftray.cancel_all() cancels all unfinished work, and ftray.cancel(refs) a part of it."
 _FRAME = re.compile(r'File "([^"]+)", line (\d+)')
 
@@ -94,7 +94,7 @@ class Notebook:
                 tasks = list(core.submitter.table.by_id.values())
             self._interrupted = {task.task_id for task in tasks}
             if tasks:
-                _tell(f"The interrupt has left {_describe(tasks)} running or queued. {REMEDY}")
+                _tell(f"The interrupt has left {describe(tasks)} running or queued. {REMEDY}")
 
 
 def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
@@ -115,7 +115,7 @@ def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
         queued = queued if awaited - interrupted else set()
         if queued and queued == before:
             _tell(
-                f"This cell waits while earlier work is still running: {_describe(earlier)} from before the "
+                f"This cell waits while earlier work is still running: {describe(earlier)} from before the "
                 f"interrupt. To run this cell first, interrupt it and cancel them: {REMEDY}"
             )
             return
@@ -126,12 +126,6 @@ def _is_behind(task: TaskRecord, has_tasks: bool, actors: Collection[bytes]) -> 
     if task.actor is None:
         return has_tasks and task.state is QUEUED
     return task.actor.actor_id in actors if task.state is SENT else task.state is QUEUED
-
-
-def _describe(tasks: list[TaskRecord]) -> str:
-    names = [*dict.fromkeys(x.function.name if x.actor is None else f"{x.actor.name}.{x.method}" for x in tasks)]
-    shown = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
-    return f"{len(tasks):,} unfinished task{'s' if len(tasks) > 1 else ''} ({shown})"
 
 
 def _tell(text: str) -> None:

@@ -172,10 +172,16 @@ class FunctionTable:
         self._peers = peers
         self.recent = RecentExports()
         self.held = HeldCode()
+        self.internal_names: set[str] = set()
+        """The remote functions and classes of ftray's own libraries that this process has used."""
         self._held_parts: dict[bytes, list[bytes]] = {}
         """The keys of the parts of held code, by its id."""
         self.versions = VersionWarnings(runtime, peers)
         peers.serve(GetFunction, self._on_query)
+
+    def note_use(self, code: Any) -> None:
+        if str(code.__module__).startswith(("ftray.", "ray.")):
+            self.internal_names.add(code.__name__)
 
     def export(self, function: FunctionInfo, data: bytes, droppable: bool = False) -> None:
         """Stores a function or class for as long as its job lasts, or if `droppable` for as long as `function.export`

@@ -493,6 +493,7 @@ class ActorSubmitter:
             self._on_unknown(calls)
             return
         self._placement_waits.on_actor(actor_id, record)
+        calls.is_detached = record.detached
         ended = calls.cause if calls.state == DEAD else None
         if isinstance(ended, ActorRecord) and record.detached and record.incarnation > ended.incarnation:
             # The actor has been restored from a backup.
