@@ -125,6 +125,9 @@ class DurableMode:
     def instance(self) -> Any:
         return self._runner.methods.instance
 
+    def release(self) -> None:
+        """Keeps the instance. It may live on in another process, so its finalisers must not clean up after it."""
+
     @property
     def has_background_tasks(self) -> bool:
         return self._runner.loop is not None and self._runner.loop.has_tasks
@@ -508,7 +511,8 @@ class DurableMode:
         outbox = self._outbox
         commits = self._commits
         commits.settle()
-        unfinished = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
+        is_dropped = not (self._is_moving or self._state.exit_reason)  # Without a handle, no callee can wait for it.
+        unfinished = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S, is_dropped)
         if outbox.logic.ended:
             self._stager.save_unchanged()
             commits.settle()

@@ -30,9 +30,11 @@ from ftray.durable.log.call_states import SKIPPED
 from ftray.durable.log.call_table import CallTable
 from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Forecast, Outgoing, OutgoingCalls, Phase, Plan, Step
 from ftray.durable.log.records import BegunCall, EarlyCall, OutgoingCall
+from ftray.exceptions import SerializationError
 from ftray.ids import task_id_of
 from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
+from ftray.tasks.actor_calls import ALIVE
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import DEFERRED, ENDED
 from ftray.wire.durable_calls import with_key
@@ -357,6 +359,18 @@ class Outbox:
         with self._runtime.lock:  # A result is readable just before its call ends.
             return bool(self.logic.ended)
 
+    def check_room(self) -> None:
+        """Raises SerializationError if a crash could lose some of the new calls. Not under the lock."""
+        with self._runtime.lock:
+            has_room = self.logic.has_room()
+        if not has_room:
+            raise SerializationError(
+                f"the unfinished calls that the durable actor {self._class_name} has made are over the limit of "
+                f"{self._bytes_max >> 20} MiB, so they cannot be saved with its state. Make fewer calls at a time, "
+                "pass large arguments with ftray.put, or raise the setting held_state_bytes_max, of which they may "
+                "take an eighth."
+            )
+
     def plan(self) -> Plan[Submitted]:
         """Decides what the next commit has, and counts the references in it. Not under the lock."""
         with self._runtime.lock:
@@ -424,13 +438,16 @@ class Outbox:
     def cancel(self, task_id: bytes) -> None:
         self._canceller.cancel_task(task_id, False, False)
 
-    def wait_for_unfinished(self, timeout_s: float) -> list[TaskRecord]:
-        """Waits before the actor exits, and returns the calls that have not ended in time. Not under the lock."""
+    def wait_for_unfinished(self, timeout_s: float, awaits_durable: bool) -> list[TaskRecord]:
+        """Waits before the actor exits, and returns the calls that have not ended in time. With `awaits_durable`, the
+        time begins anew while a call's durable callee is alive. Not under the lock."""
         deadline_s = system.monotonic() + timeout_s
         while True:
             with self._runtime.lock:
                 calls = [x for x in self.logic.calls.values() if x.repeatable and x.actor_id != self.actor_id]
                 unfinished = [x.item.task for x in calls if not x.ended]
+                if awaits_durable and any(x.key and x.actor and x.actor.state == ALIVE for x in unfinished):
+                    deadline_s = system.monotonic() + timeout_s
             if not unfinished or system.monotonic() >= deadline_s:
                 return unfinished
             self._objects.block(Waiter(1), EXIT_POLL_S)

@@ -88,6 +88,8 @@ class Stager:
         content = self._log
         logged = self._runner.logged
         self._runner.begin_batch()
+        if self._outbox.logic.uncommitted and (calls or not content.state):  # Background work has no call to fail.
+            self._outbox.check_room()
         state = None
         refs = None
         size = 0

@@ -251,6 +251,12 @@ class OutgoingCalls(Generic[T]):
 
     # --- committing --------------------------------------------------------------------------------------------------
 
+    def has_room(self) -> bool:
+        """Whether the next commit could have all unfinished calls."""
+        added = sum(call.size_bytes for call in self.uncommitted.values() if call.repeatable and not call.ended)
+        freed = sum(call.size_bytes for call in self.ended if call.task_id in self.unfinished)
+        return not added or self._bytes - freed + added <= self._bytes_max
+
     def plan(self) -> Plan[T]:
         """Decides what the next commit has. Calls that are made or end from now on belong to a later one."""
         plan: Plan[T] = Plan()

@@ -68,7 +68,7 @@ def load_sentinel(key: tuple[Any, ...], default: Any) -> Any:
 
 @stable_name
 def load_map(key: tuple[Any, ...], copy: Any) -> Any:
-    """Unpickles a small `numpy.memmap`."""
+    """Unpickles a `numpy.memmap`."""
     from ftray.durable.pickling.numpy_views import open_map
 
     return open_map(key, copy)

@@ -5,15 +5,15 @@ Role: shell, a part of the state's pickler. It is imported when a state has an a
 Rules
 - Arrays of raw elements go through `memory_table.py`. An array of objects is an anchor for its views.
 - A subclass is rebuilt from a plain view and its attributes, unless it has its own way of pickling.
-- A map of a file is opened again, and its contents are the file's. A small one also has a copy in the state, for a
-  node without the file.
+- A map of a file is opened again, and its contents are the file's. A small read-only one also has a copy in the
+  state, for a node without the file.
 """
 
 from __future__ import annotations
 
 import array as arrays
 import ctypes
-import logging
+import math
 import mmap
 import operator
 import os
@@ -29,8 +29,6 @@ from ftray.durable.pickling.memory_table import SINGLE_REFERRER_COUNT, TABLE, Bl
 from ftray.durable.pickling.reductions import Reduced, followed_by, loaded_by, method
 from ftray.serialization.libraries import MAP_ATTRIBUTES, has_numpy_pickle
 from ftray.serialization.reductions import PROTOCOL, Call
-
-log = logging.getLogger("ftray.durable")
 
 MAP_COPY_BYTES_MAX = 1 << 20
 _C_ORDER = 0x1
@@ -107,11 +105,10 @@ def _reduce_alone(array: Any) -> Any:
 
 
 class Reducers:
-    """The reducers for numpy's types. `keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
+    """The reducers for numpy's types."""
 
-    def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
+    def __init__(self, table: MemoryTable) -> None:
         self._table = table
-        self._keeps_extra = keeps_extra
         table.arrays = (_bounds, _Array)
         table.reducers[_ndarray] = _reduce_alone
 
@@ -193,8 +190,6 @@ class Reducers:
             attributes = {name: value for name, value in attributes.items() if name not in MAP_ATTRIBUTES}
             reduced = self._reduce_mapped(array, kind)
         reduced = reduced or (_ndarray.view, (_ndarray.view(array, _ndarray), kind))
-        if not kind.__module__.startswith("numpy") and attributes and not self._keeps_extra(array, "its attributes"):
-            attributes = {}
         steps = [method(Call(vars, array), "update", attributes)] if attributes else []
         return followed_by(reduced, array, steps) if steps else reduced
 
@@ -223,28 +218,26 @@ class Reducers:
         mode = "r" if whole.mode == "r" else "r+"
         order = "C" if whole.flags.c_contiguous else "F"
         key = path, whole.dtype, mode, whole.offset, whole.shape, order
-        if whole.nbytes <= MAP_COPY_BYTES_MAX:
-            copy = Reduced(_ndarray.__reduce__(np.array(whole, order="K").view(np.memmap)))
-            return loaded_by("load_map", key, copy)
+        copy = None
         if mode != "r":
             text = "maps a file whose contents are not in the state, so a restart needs that file at the same path"
             table.losses.append(Loss(whole, f"{text}. Put it on storage that all nodes share, or use an array."))
-        return np.memmap, key
+        elif whole.nbytes <= MAP_COPY_BYTES_MAX:
+            copy = Reduced(_ndarray.__reduce__(np.array(whole, order="K").view(np.memmap)))
+        return loaded_by("load_map", key, copy)
 
 
 def open_map(key: tuple[Any, ...], copy: Any) -> Any:
-    """The map that `key` describes, or `copy` if its file is missing or too short."""
-    path, _, _, offset, _, _ = key
+    """Returns the map that `key` describes. If its file is missing or too short, returns the `copy` of a read-only map,
+    or else raises OSError: a copy's writes would not reach the file, and numpy would fill a short file with zeros."""
+    path, dtype, mode, offset, shape, _ = key
     try:
-        if os.path.getsize(path) >= offset + copy.nbytes:
+        if os.path.getsize(path) >= offset + math.prod(shape) * dtype.itemsize:
             return np.memmap(*key)
         why = "it has become shorter"
     except OSError as error:
         why = error.strerror or str(error)
-    log.warning(
-        "a durable actor cannot map the file %r again (%s). It continues with a copy from its state, and its writes no "
-        "longer reach the file. Put the file on storage that all nodes share.",
-        str(path),
-        why,
-    )
+    if mode != "r" or copy is None:
+        raise OSError(f"the file {str(path)!r} cannot be mapped again ({why}). Put it on storage that all nodes share.")
+    copy.setflags(write=False)
     return copy

@@ -19,7 +19,7 @@ from ftray.serialization.reductions import PROTOCOL, Call
 
 
 class Reducers:
-    def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
+    def __init__(self, table: MemoryTable) -> None:
         self._table = table
         self._pandas = pandas = sys.modules["pandas"]
         self._always = int(pandas.__version__.partition(".")[0]) >= 3

@@ -2,9 +2,6 @@
 
 Role: shell. The result is one standard pickle: a prefix loads the actor's class and the table of views
 (`memory_table.py`) into the first places of the memo, and the state's own pickle follows.
-
-Rule: some parts are *extras*, which plain pickle leaves out: gradients, attributes of arrays, the dict under a view. A
-state that fails with them and not without goes on without, with a warning.
 """
 
 from __future__ import annotations
@@ -114,8 +111,6 @@ class StatePickler(ValuePickler):
         """The reducer of each type. None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
         self._sets = SetFinder()
-        self._extras = True
-        self._has_extras = False
         self.reduce_class: Callable[[bytes], Any] = lambda pickled: (pickle.loads, (pickled,))
         """Makes the reduction of a class that goes by value, from its own pickle."""
 
@@ -130,21 +125,6 @@ class StatePickler(ValuePickler):
 
     def dump_state(self, instance: Any, bytes_max: int) -> tuple[list[Any], list[Any]]:
         """The parts of the pickle, and the references in it. Sets `context.refs`. Call `release` afterwards."""
-        self._has_extras = False
-        try:
-            return self._dump(instance, bytes_max)
-        except Exception:
-            if not self._has_extras:
-                raise
-        self.release()
-        self._extras = False
-        try:
-            return self._dump(instance, bytes_max)
-        except Exception:
-            self._extras = True
-            raise
-
-    def _dump(self, instance: Any, bytes_max: int) -> tuple[list[Any], list[Any]]:
         sink = self._sink
         table = self._table
         refs: dict[Any, None] = {}
@@ -197,13 +177,6 @@ class StatePickler(ValuePickler):
         self._sets.listed.clear()
         self._table.clear()
 
-    def _keeps_extra(self, value: Any, what: str) -> bool:
-        self._has_extras = self._extras
-        if not self._extras:
-            text = f"loses {what} in a restart: the state would be too large, or could not be pickled"
-            self.losses.append(Loss(value, f"{text}. Keep what you need in an attribute of `self`."))
-        return self._extras
-
     # --- one object --------------------------------------------------------------------------------------------------
 
     def reducer_override(self, obj: Any) -> Any:
@@ -240,7 +213,7 @@ class StatePickler(ValuePickler):
         packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__}
         for package in sorted(packages & {"numpy", "pandas", "torch"} & sys.modules.keys()):
             module = import_module(f"ftray.durable.pickling.{package}_views")
-            reducer: Reducer | None = module.Reducers(self._table, self._keeps_extra).reducer_for(kind)
+            reducer: Reducer | None = module.Reducers(self._table).reducer_for(kind)
             if reducer is not None:
                 return reducer
         return None
@@ -295,6 +268,4 @@ class StatePickler(ValuePickler):
     def _reduce_dict_view(self, view: Any) -> Any:
         """Reduces a view of a dict, which cloudpickle would turn into a view of a copy."""
         (mapping,) = gc.get_referents(view)
-        if not self._keeps_extra(view, "its link to the dict"):
-            return NotImplemented
         return _DICT_VIEWS[type(view)], (mapping,)

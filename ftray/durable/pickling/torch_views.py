@@ -52,11 +52,10 @@ class _Tensor(View):
 
 
 class Reducers:
-    """The reducers for tensors. `keeps_extra` tells whether a part that plain pickle leaves out may be saved."""
+    """The reducers for tensors."""
 
-    def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
+    def __init__(self, table: MemoryTable) -> None:
         self._table = table
-        self._keeps_extra = keeps_extra
 
     def reducer_for(self, kind: type) -> Callable[[Any], Any] | None:
         return self._reduce if issubclass(kind, torch.Tensor) else None
@@ -65,7 +64,7 @@ class Reducers:
         reduced = replace_innermost(tensor, partial(self._through_table, tensor))
         if type(reduced) is not tuple or len(reduced) != 2:
             return reduced
-        if tensor.is_leaf and tensor.grad is not None and self._keeps_extra(tensor, "its gradient"):
+        if tensor.is_leaf and tensor.grad is not None:
             return followed_by(reduced, tensor, [Call(setattr, tensor, "grad", tensor.grad)])
         return reduced
 

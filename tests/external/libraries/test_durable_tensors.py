@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from ftray.durable.pickling.actor_state import StateCodec
+from ftray.exceptions import SerializationError
 
 
 class State:
@@ -45,12 +46,11 @@ def test_parameters_over_one_buffer_and_their_gradients_are_kept():
     assert loaded.flat.tolist() == [-1, -1, -1]
 
 
-def test_gradients_that_do_not_fit_are_left_out_with_a_warning(caplog):
+def test_gradients_that_do_not_fit_are_not_left_out():
     weights = torch.nn.Parameter(torch.ones(10_000))
     weights.sum().backward()
-    assert restarted(60_000, weights=weights).weights.grad is None
-    (message,) = caplog.messages
-    assert "self.weights loses its gradient" in message
+    with pytest.raises(SerializationError, match="over the limit"):
+        restarted(60_000, weights=weights)
 
 
 def test_tensors_and_arrays_share_memory():
@@ -78,5 +78,4 @@ def test_other_kinds_of_tensors_load_as_before():
 def test_a_tensor_over_a_mapped_file_gets_a_warning(tmp_path, caplog):
     mapped = np.memmap(tmp_path / "data", "f4", "w+", shape=(4,))
     restarted(mapped=mapped, tensor=torch.from_numpy(mapped))
-    (message,) = caplog.messages
-    assert "self.mapped shares memory with self.tensor" in message
+    assert any("self.mapped shares memory with self.tensor" in message for message in caplog.messages)

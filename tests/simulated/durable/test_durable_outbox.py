@@ -497,3 +497,21 @@ def test_accounts_that_pay_each_other_keep_their_sum_under_kills(cluster):
     balances, deposits = zip(*get([account.read.remote() for account in made]))
     assert sum(balances) == 300
     assert sorted(amount for each in deposits for amount in each) == list(range(len(paid)))
+
+
+@simulated(nodes=0, settings={"held_state_bytes_max": 8 << 20})
+def test_a_method_that_leaves_more_calls_than_the_log_can_hold_has_no_effect(cluster):
+    def send(self, other, count, waits):
+        self.balance -= count
+        calls = [other.deposit.remote(1, bytes(50_000)) for _ in range(count)]
+        if waits:
+            get(calls)
+
+    alice, bob = accounts(cluster, 2)
+    with pytest.raises(ftray.exceptions.SerializationError, match="unfinished calls .* over the limit of 1 MiB"):
+        get(alice.run.remote(send, bob, 30, False))
+    assert (get(alice.read.remote())[0], get(bob.read.remote())[0]) == (100, 100)
+    get(alice.run.remote(send, bob, 30, True))
+    get(alice.run.remote(send, bob, 10, False))
+    assert_logs_empty(alice)
+    assert (get(alice.read.remote())[0], get(bob.read.remote())[0]) == (60, 140)

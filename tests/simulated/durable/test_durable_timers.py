@@ -198,6 +198,17 @@ def test_an_actor_that_ends_warns_of_the_calls_that_outlast_its_wait(cluster, ho
     )
 
 
+@simulated(nodes=0)
+def test_a_dropped_actor_waits_for_a_busy_durable_callee(cluster):
+    alice, bob = accounts(cluster, 2)
+    bob.run.remote(lambda _: time.sleep(2 * mode.EXIT_WAIT_S))
+    get(alice.send.remote(bob, 30))
+    del alice
+    time.sleep(3 * mode.EXIT_WAIT_S)
+    assert get(bob.read.remote())[1] == [30]
+    assert not warnings_in(cluster, "may be lost")
+
+
 @pytest.mark.parametrize("is_durable", [False, True])
 @simulated(nodes=0)
 def test_an_actor_that_moves_warns_of_the_calls_that_it_will_repeat(cluster, tmp_path, is_durable):

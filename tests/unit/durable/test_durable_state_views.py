@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import array
 import base64
+import os
 import threading
 import types
 
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 from numpy.lib.stride_tricks import sliding_window_view
 
 from ftray.durable.pickling.actor_state import StateCodec
+from ftray.exceptions import SerializationError
 from ftray.serialization.codec import deserialize, serialize
 
 MARK = object()
@@ -175,17 +177,24 @@ def test_a_map_is_opened_again(tmp_path, size):
     assert (type(loaded.part), type(loaded.plain), loaded.part.filename) == (np.memmap, np.ndarray, whole.filename)
 
 
-def test_a_small_map_whose_file_is_gone_goes_on_as_a_copy(tmp_path, caplog):
-    whole = np.memmap(tmp_path / "data", "f8", "w+", shape=(8,))
-    whole[4] = 3
+@pytest.mark.parametrize("size", [8, 1 << 18])
+@pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 8)], ids=["missing", "shorter"])
+def test_a_writable_map_needs_its_file(tmp_path, size, damage):
+    codec = StateCodec(State, 1 << 20)
+    data, _ = codec.dump(State(whole=np.memmap(tmp_path / "data", "f8", "w+", shape=(size,))))
+    damage(tmp_path / "data")
+    with pytest.raises(OSError, match="cannot be mapped again"):
+        codec.load(data)
+
+
+def test_a_small_read_only_map_whose_file_is_gone_goes_on_as_a_copy(tmp_path):
+    np.arange(8.0).tofile(tmp_path / "data")
+    whole = np.memmap(tmp_path / "data", "f8", "r")
     codec = StateCodec(State, 1 << 20)
     data, _ = codec.dump(State(whole=whole, part=whole[4:]))
     (tmp_path / "data").unlink()
     loaded = codec.load(codec.dump(codec.load(data))[0])
-    loaded.whole[4] += 1
-    assert loaded.part[0] == 4
-    (message,) = caplog.messages
-    assert "cannot map the file" in message
+    assert loaded.part.tolist() == [4, 5, 6, 7] and not loaded.whole.flags.writeable
 
 
 def test_views_of_a_dict_follow_it():
@@ -195,13 +204,11 @@ def test_views_of_a_dict_follow_it():
     assert (list(loaded.names), loaded.public["b"]) == (["a", "b"], 2)
 
 
-def test_a_state_that_only_plain_pickle_can_save_goes_on_with_a_warning(caplog):
+def test_an_attribute_of_an_array_is_not_left_out_if_it_cannot_be_pickled():
     tagged = np.zeros(2).view(Tagged)
     tagged.guard = threading.Lock()
-    loaded = restarted(tagged=tagged, part=tagged[1:])
-    assert np.shares_memory(loaded.tagged, loaded.part)
-    (message,) = caplog.messages
-    assert "self.tagged loses its attributes" in message
+    with pytest.raises(SerializationError, match="cannot be pickled"):
+        restarted(tagged=tagged)
 
 
 def test_states_of_release_5f46064_load():
