@@ -52,6 +52,10 @@ class ActorMethods:
         """The method that a call invokes."""
         return self._methods.get(message.method) or self._find(message.method)
 
+    def release(self) -> None:
+        self._methods.clear()
+        self.instance = None
+
     def _find(self, name: str) -> Callable[..., Any]:
         """Prefers the class's method to an instance attribute of the same name."""
         cls = type(self.instance)

@@ -1,8 +1,9 @@
 """Graceful exit of a worker process, within a bounded time.
 
-Role: shell, in the worker's main thread. In a graceful exit, user `atexit` functions run in the main thread while the
-runtime still works, and printed output is flushed. A worker exits this way on its own (actor out of scope,
-`exit_actor`, `sys.exit`, `max_calls`) and on SIGTERM, which the fork server also sends at the end of a job or session.
+Role: shell, in the worker's main thread. In a graceful exit, user `atexit` functions and finalisers run in the main
+thread while the runtime still works, files are closed (`finalization.py`), and printed output is flushed. A worker
+exits this way on its own (actor out of scope, `exit_actor`, `sys.exit`, `max_calls`) and on SIGTERM, which the fork
+server also sends at the end of a job or session.
 
 Rules:
 - SIGTERM ends the process anywhere in user code, and the exit status shows SIGTERM. A user handler replaces ours.
@@ -13,11 +14,12 @@ Rules:
 - The time limit and signal retries have their own threads: they must work while the service loop or its lock is stuck.
 
 Rejected: raising SystemExit from the handler (user code may catch it and continue); `Py_Finalize` (it waits for threads
-that may never end, and does nothing that the next program would miss).
+that may never end, and would copy every page that is shared with the fork server).
 """
 
 from __future__ import annotations
 
+import logging
 import signal
 import sys
 import threading
@@ -33,6 +35,7 @@ from ftray.wire.messages import ReportTimeline, Unregister
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.signals import EXIT_SIGNAL
 from ftray.wire.termination import termination_flags
+from ftray.worker.execution.finalization import finalize, wait_for_threads
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.migration import Migration
 from ftray.worker.execution.owned_state import OwnedState
@@ -47,6 +50,8 @@ from ftray.worker.runtime import interrupts
 from ftray.worker.runtime.flushing import flush_before_exit
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block, wait_events, wait_lock
+
+log = logging.getLogger("ftray.worker")
 
 EXIT_TIMEOUT_S = 10.0
 """After this time the process sends its last messages and ends, whatever its main thread does."""
@@ -219,6 +224,11 @@ class Shutdown:
             system.run_exit_functions()
         except BaseException:
             pass  # the error has been printed
+        if system.owns_interpreter:
+            try:
+                self._finalize()
+            except BaseException:  # The interrupted code must not get it, and the last messages are still due.
+                log.exception("a worker that exits could not close its files")
         self._send_last_messages()
         self._output.flush()
         for stream in (sys.stdout, sys.stderr, *self._output.streams):
@@ -227,6 +237,19 @@ class Shutdown:
             except (AttributeError, OSError, RuntimeError, ValueError):
                 pass  # closed, or in the middle of a write
         self._runtime.closed = True
+
+    def _finalize(self) -> None:
+        if not self._state.started:  # The threads of an interrupted call work for a result that nobody will get.
+            wait_for_threads()
+        with self._runtime.lock:
+            self._replies.mute()  # A call that still runs must not report the errors that the next steps cause.
+        finalize(self._release_user_objects)
+
+    def _release_user_objects(self) -> None:
+        if self._state.actor is not None:
+            self._state.actor.release()
+        self._state.actor_class = None
+        self._functions.loaded.clear()
 
     def _send_last_messages(self) -> None:
         """Transfers ownership and writes all queued output, once. `EXIT_TIMEOUT_S` does not cut this short."""

@@ -40,6 +40,9 @@ class ActorMode(Protocol):
     def finish(self) -> None:
         """Waits for all dispatched calls."""
 
+    def release(self) -> None:
+        """Drops the instance when the worker exits, so that its finalisers run."""
+
     def running(self) -> Iterable[bytes]:
         """Calls that have started and have no reply yet. From any thread."""
 

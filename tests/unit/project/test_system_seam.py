@@ -42,6 +42,7 @@ NOT_SIMULATED = {
     "starting real processes and sessions": (
         "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
     ),
+    "the exit of a real interpreter": ("worker/execution/finalization.py",),
     "pruning of checkpoints": ("checkpoints/pruning.py", "checkpoints/run_recorder.py"),
     "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_log_files.py"),
     "TLS": ("wire/tls_setting.py", "wire/tls_folder.py", "wire/tls_throwaway.py"),

@@ -1,0 +1,139 @@
+"""The steps of an interpreter's exit that save data: joining threads, running finalisers and closing files.
+
+Role: shell, in the main thread of a real worker that exits (`shutdown.py`). A worker ends with `os._exit`, which does
+none of them.
+
+Rules:
+- Only objects that the worker has created are visited. The collector skips the frozen ones of the fork server, so their
+  pages stay shared.
+- Open files are held while finalisers run, and closed afterwards, wrappers first. The collector would close the layers
+  of a file in any order, and lose what the outer ones have buffered.
+- A file in a local variable of running code is only flushed. Closing would make an unfinished archive look complete, or
+  commit an unfinished upload.
+- Pipes and sockets are left alone, since a write to them may block for ever.
+
+Rejected: clearing modules (it takes long with large libraries, and their threads still run).
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import logging
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import compress
+from typing import Any
+
+log = logging.getLogger("ftray.worker")
+
+THREADS_WAIT_S = 1.0
+"""Python waits without a limit, but many actors have a thread that never ends."""
+_FILE: Any = io.IOBase.__base__
+"""The base of all files. Unlike `IOBase` it is not abstract, so a test for it runs no Python code."""
+_BUFFERS = (io.BufferedWriter, io.BufferedRandom)
+
+
+def wait_for_threads() -> None:
+    """Lets thread pools and other threads that are not daemons finish their work."""
+    if not _awaited_threads():
+        return
+    joiner = threading.Thread(target=_join_threads, name="ftray-exit", daemon=True)
+    with suppress(RuntimeError):  # No thread could be started.
+        joiner.start()
+        joiner.join(THREADS_WAIT_S)
+    if names := ", ".join(thread.name for thread in _awaited_threads()):
+        log.warning(
+            "a worker exits, and ends the threads that still run after %g s: %s. Join them in the task or in an atexit "
+            "function, or start them with daemon=True.",
+            THREADS_WAIT_S,
+            names,
+        )
+
+
+def _awaited_threads() -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.main_thread()]
+
+
+def _join_threads() -> None:
+    for end_pools in reversed(vars(threading)["_threading_atexits"]):
+        end_pools()
+    while threads := _awaited_threads():
+        threads[0].join()
+
+
+def finalize(release: Callable[[], None]) -> None:
+    """Runs the finalisers of the objects that `release` drops, and then closes the files that are open for writing."""
+    files = _open_files()
+    for file in files:  # A finaliser may use up the remaining time.
+        _attempt(file, "flush")
+    release()
+    gc.collect()
+    if not files:
+        return
+    in_use = _layers(_running_locals())
+    for file in files:
+        if id(file) not in in_use and not _is_plain(file):
+            _attempt(file, "close")
+    for file in files:
+        _attempt(file, "flush")
+
+
+def _open_files() -> list[Any]:
+    """Returns the files that are open for writing, each before those that it wraps."""
+    objects = gc.get_objects()
+    found = list(compress(objects, map(_FILE.__subclasscheck__, map(type, objects))))
+    # A gzip file and its own buffer refer to each other, so the search must reach the gzip file first.
+    found.sort(key=lambda file: isinstance(file, (*_BUFFERS, io.RawIOBase)))
+    return [file for file in reversed(_layers(found).values()) if _is_output(file)]
+
+
+def _layers(values: Iterable[Any]) -> dict[int, Any]:
+    """Returns the files among `values` and the files that these wrap, by id, each after those that it wraps."""
+    seen: set[int] = set()
+    layers: dict[int, Any] = {}
+
+    def visit(value: Any) -> None:
+        if issubclass(type(value), _FILE) and id(value) not in seen:
+            seen.add(id(value))
+            for field in gc.get_referents(value):
+                for inner in list(field.values()) if type(field) is dict else [field]:
+                    visit(inner)
+            layers[id(value)] = value
+
+    for value in values:
+        visit(value)
+    return layers
+
+
+def _running_locals() -> list[Any]:
+    stacks = (traceback.walk_stack(frame) for frame in sys._current_frames().values())
+    frames = (frame for stack in stacks for frame, _ in stack if frame.f_locals is not frame.f_globals)
+    return [value for frame in frames if frame.f_globals is not globals() for value in list(frame.f_locals.values())]
+
+
+def _is_output(file: Any) -> bool:
+    try:
+        if file.closed or not file.writable() or isinstance(file, io.BytesIO | io.StringIO):
+            return False
+        return all(x.seekable() for x in _layers([file]).values() if type(x).__name__ in ("FileIO", "SocketIO"))
+    except Exception:  # It is detached, or half constructed.
+        return False
+
+
+def _is_plain(file: Any) -> bool:
+    """Whether closing adds nothing to flushing. Such a file stays open, since an unknown wrapper may still need it."""
+    return type(file.raw if type(file) in _BUFFERS else file) is io.FileIO
+
+
+def _attempt(file: Any, step: str) -> None:
+    # These two errors mean that a finaliser has detached the file, or that the exit has interrupted a write to it.
+    try:
+        with suppress(ValueError, RuntimeError):
+            if not file.closed:
+                getattr(file, step)()
+    except Exception as error:
+        log.warning("a worker that exits could not %s %r, so the file may be incomplete: %r", step, file, error)

@@ -1,0 +1,142 @@
+"""A worker that exits gracefully saves what a Python process would: its files' buffers, and its finalisers' work."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import threading
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.processes import Driver, is_running, wait_for_none
+
+import ftray
+
+pytestmark = pytest.mark.usefixtures("session")
+
+
+class Writer:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.plain = open(folder / "plain", "w")
+        self.packed = gzip.open(folder / "packed", "wt")
+        self.archive = zipfile.ZipFile(folder / "archive", "w")
+        self.cycle = self
+
+    def write(self) -> int:
+        self.plain.write("row")
+        self.packed.write("row")
+        self.archive.writestr("name", "row")
+        return os.getpid()
+
+    def exit(self) -> None:
+        ftray.exit_actor()
+
+    def __del__(self) -> None:
+        self.plain.write(ftray.get(ftray.put(", end")))
+
+
+class AsyncWriter(Writer):
+    async def coroutine(self) -> None: ...
+
+
+def wait_for_exit(pid: int) -> None:
+    wait_for_none(lambda: is_running(pid), what="the worker's process")
+
+
+@pytest.mark.parametrize("how", ["last handle", "exit_actor"])
+@pytest.mark.parametrize(
+    ("cls", "options"),
+    [(Writer, {}), (Writer, {"max_concurrency": 2}), (AsyncWriter, {}), (AsyncWriter, {"event_loop": "trio"})],
+    ids=["serial", "threads", "asyncio", "trio"],
+)
+def test_an_actor_is_released_and_its_files_are_closed(cls: type, options: Any, how: str, tmp_path: Path) -> None:
+    actor = ftray.remote(cls).options(**options).remote(tmp_path)
+    pid = ftray.get(actor.write.remote(), timeout=20)
+    if how == "exit_actor":
+        with pytest.raises(ftray.exceptions.ActorDiedError):
+            ftray.get(actor.exit.remote(), timeout=20)
+    del actor
+    wait_for_exit(pid)
+    assert (tmp_path / "plain").read_text() == "row, end"
+    assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"row"
+    with zipfile.ZipFile(tmp_path / "archive") as archive:
+        assert archive.read("name") == b"row"
+
+
+def test_a_durable_actors_finaliser_does_not_run(tmp_path: Path) -> None:
+    class Cleans:
+        def pid(self) -> int:
+            return os.getpid()
+
+        def __del__(self) -> None:
+            (tmp_path / "cleaned").touch()
+
+    actor = ftray.remote(durable=True)(Cleans).remote()
+    pid = ftray.get(actor.pid.remote(), timeout=20)
+    del actor
+    wait_for_exit(pid)
+    assert not (tmp_path / "cleaned").exists()
+
+
+def test_a_thread_pool_finishes_its_work_after_max_calls(tmp_path: Path) -> None:
+    @ftray.remote(max_calls=1)
+    def save_later() -> int:
+        exiting = threading.Event()
+        pool = ThreadPoolExecutor(1)
+        pool.submit(exiting.wait)
+        pool.submit((tmp_path / "saved").touch)
+        threading._register_atexit(exiting.set)  # type: ignore[attr-defined]
+        return os.getpid()
+
+    wait_for_exit(ftray.get(save_later.remote(), timeout=20))
+    assert (tmp_path / "saved").exists()
+
+
+def test_files_are_complete_when_shutdown_returns(tmp_path: Path) -> None:
+    """A file that an interrupted task was writing does not look complete, and an endless thread does not stop this."""
+    code = """
+    import bz2, gzip, io, pathlib, threading
+    ftray.init(num_cpus=2)
+    folder = pathlib.Path(os.environ["FOLDER"])
+
+    @ftray.remote
+    def keep_in_a_module():
+        os.kept = io.BufferedWriter(bz2.open(folder / "module", "w"))
+        os.kept.write(b"row")
+
+    @ftray.remote
+    def interrupted():
+        with gzip.open(folder / "unfinished", "wt") as file:
+            file.write("row")
+            (folder / "runs").touch()
+            time.sleep(100)
+
+    @ftray.remote
+    class Actor:
+        def __init__(self):
+            self.file = gzip.open(folder / "actor", "wt")
+            self.file.write("row")
+            threading.Thread(target=self.loop).start()
+
+        def loop(self):
+            time.sleep(100)
+
+    actor = Actor.remote()
+    ftray.get([actor.__ftray_ready__(), keep_in_a_module.remote()])
+    running = interrupted.remote()
+    while not (folder / "runs").exists():
+        time.sleep(0.01)
+    ftray.shutdown()
+    assert bz2.decompress((folder / "module").read_bytes()) == b"row"
+    assert gzip.decompress((folder / "actor").read_bytes()) == b"row"
+    """
+    with Driver(code, {"FOLDER": str(tmp_path)}) as driver:
+        assert driver.finish() == 0, driver.dump()
+    with gzip.open(tmp_path / "unfinished") as file:
+        assert file.read1() == b"row"
+        with pytest.raises(EOFError):
+            file.read()
