@@ -13,6 +13,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from ftray.chaos.machines import Machines, MachinesError, why_not
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import PUT_BYTES, Samples, pid_in
 from ftray.perf.micro.nodes import SPARE, Nodes, reconstructions, socket_transfers, transfers
+from ftray.wire import tls_throwaway
 
 
 class NodesOnMachines(Nodes):
@@ -77,14 +79,20 @@ def transfer(system: Any) -> Samples:
 
 
 def bare_socket() -> Samples:
-    """Gigabytes per second over a plain connection between two machines."""
+    """Gigabytes per second over a TLS connection between two machines."""
     with namespaces() as machines:
         with machines.inside("node1"):
             listener = socket.create_server((machines.address("node1"), 0))
         with listener, machines.inside("node2"):
             receiver = socket.create_connection(listener.getsockname())
             sender, _ = listener.accept()
-        yield from socket_transfers(sender, receiver)
+        with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
+            os.mkdir(f"{folder}/sockets")
+            context, _ = tls_throwaway.server_context(folder)
+        with ThreadPoolExecutor(1) as pool:
+            accepted = pool.submit(context.wrap_socket, sender, server_side=True)
+            receiver = tls_throwaway.client_context().wrap_socket(receiver)
+        yield from socket_transfers(accepted.result(), receiver)
 
 
 def retry(system: Any) -> Samples:

@@ -12,6 +12,7 @@ import mmap
 import os
 import random
 import socket
+import ssl
 import tempfile
 import time
 from typing import Any, Self
@@ -232,8 +233,11 @@ def socket_transfers(sender: socket.socket, receiver: socket.socket) -> Samples:
     target = shared_block()
     if not os.fork():
         receiver.close()
-        with sender:
+        with sender, mmap.mmap(source, PUT_BYTES) as block:
             while sender.recv(1):
+                if isinstance(sender, ssl.SSLSocket):
+                    sender.sendall(block)
+                    continue
                 offset = 0
                 while offset < PUT_BYTES:
                     offset += os.sendfile(sender.fileno(), source, offset, PUT_BYTES - offset)

@@ -406,10 +406,10 @@ ROWS: tuple[Row, ...] = (
     _of_ours("size-leader", "leader of 1,000 idle members, of a core", "%", "cluster_size:leader", limit=50, repeats=3),
     _self_started(
         "machines-transfer",
-        "100 MB over TCP, between network namespaces",
+        "100 MB over TLS, between network namespaces",
         "GB/s",
         "machines:transfer",
-        baselines=[Baseline(SOCKET, "machines:bare_socket", 0.9)],
+        baselines=[Baseline(SOCKET, "machines:bare_socket", 0.85)],
         namespaces=True,
     ),
     _of_ours("machines-retry", "task's retry after a power loss", "ms", "machines:retry", limit=2_000, namespaces=True),

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import statistics
-import tempfile
 from collections.abc import Callable
 from itertools import islice
 from typing import Any
@@ -35,21 +34,17 @@ class _SeparateNodes(NodesOnMachines):
 
 
 def _shares(system: Any, measure: Callable[[Nodes], Samples], bytes_min: int) -> Samples:
-    from ftray.admin import certificates
-
-    def rate(tls_dir: str) -> float:
-        os.environ["FTRAY_TLS_DIR"] = tls_dir
+    def rate(encrypts: bool) -> float:
+        os.environ["FTRAY_ENCRYPT_LINKS"] = str(int(encrypts))
         with namespaces() as machines, _SeparateNodes(system, machines) as nodes:
             found = statistics.median(islice(measure(nodes), SAMPLES))
             assert nodes.received_bytes("node2") >= bytes_min, "the work did not cross the network"
             return found
 
     hide_sockets()
-    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
-        certificates.create(f"{folder}/tls")
-        while True:
-            plain = rate("")
-            yield rate(f"{folder}/tls") / plain
+    while True:
+        plain = rate(encrypts=False)
+        yield rate(encrypts=True) / plain
 
 
 def tasks(system: Any) -> Samples:

@@ -16,7 +16,8 @@ Role: shell. `transfers.py` runs the protocol.
     -> received (u8)
 
 A question with `start` = SLICES names no object. If the answer is PRESENT, `ReadSlices` and `SlicesRead` follow, each
-as a block: length (u32), XXH3 (u64), bytes. The slices are a third block.
+as a block: length (u32), XXH3 (u64), bytes. The slices are a third block. With TLS, the XXH3 of chunks and blocks
+is 0.
 
 Rejected: larger chunks (each node of a chain forwards only whole ones: at 1 MB, 16 nodes need a fifth longer for 100 MB
 than one); smaller ones (at a quarter of that, each byte costs a fifth more work); one checksum per object (known only
@@ -31,7 +32,7 @@ from struct import Struct
 from typing import NamedTuple, TypeVar
 
 import trio
-from xxhash import xxh3_64, xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from ftray import system
 from ftray.ids import ATTEMPT_BYTES, NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
@@ -97,7 +98,7 @@ async def receive_request(stream: Stream) -> Request:
 
 
 async def send_block(stream: Stream, data: bytes) -> None:
-    await stream.send_all(CHUNK.pack(len(data), xxh3_64_intdigest(data)))
+    await stream.send_all(CHUNK.pack(len(data), stream.checksum(data)))
     await stream.send_all(data)
 
 
@@ -107,7 +108,7 @@ async def receive_block(stream: Stream, bytes_max: int) -> bytes:
     if length > bytes_max:
         raise OSError(f"a block of {length:,} bytes was announced")
     data = await stream.receive_exactly(length)
-    if xxh3_64_intdigest(data) != checksum:
+    if stream.checksum(data) != checksum:
         raise OSError("a block was damaged on its way")
     return data
 
@@ -126,13 +127,8 @@ async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end
     view = arena.write_view(offset, end, fresh=True)
     for at in range(start, end, CHUNK_BYTES):
         chunk = view[at : min(at + CHUNK_BYTES, end)]
-        await send_chunk(stream, arena, offset + at, chunk.nbytes, xxh3_64_intdigest(chunk))
-
-
-async def send_chunk(stream: Stream, arena: Arena, offset: int, length: int, checksum: int) -> None:
-    """Sends one chunk from the arena. Raises OSError."""
-    await stream.send_all(CHUNK.pack(length, checksum))
-    await stream.copy(arena.fd, offset, length)
+        await stream.send_all(CHUNK.pack(chunk.nbytes, stream.checksum(chunk)))
+        await stream.copy(chunk, arena.fd, offset + at)
 
 
 class SpilledObject:

@@ -15,11 +15,11 @@ import os
 from typing import NamedTuple
 
 import trio
-from xxhash import xxh3_64, xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from ftray import system
 from ftray.raylet.base.services import Services
-from ftray.raylet.objects.chunk_protocol import CHUNK, CHUNK_BYTES, CHUNK_BYTES_MAX, digest_of, on_disk, send_chunk
+from ftray.raylet.objects.chunk_protocol import CHUNK, CHUNK_BYTES, CHUNK_BYTES_MAX, digest_of, on_disk, send_memory
 from ftray.raylet.objects.socket_stream import Stream
 from ftray.store.arena import POPULATE_BYTES, Arena
 from ftray.store.broadcast import Arrival
@@ -50,8 +50,6 @@ class PartialObject:
         self._arena = arena
         self._services = services
         self._file: _NewFile | None = None
-        self._checksums: dict[int, tuple[int, int]] = {}
-        """Chunk offset -> length and checksum."""
         self._changed = trio.lowlevel.ParkingLot()
         self._fed = 0
         """The number of nodes waiting for more data."""
@@ -89,12 +87,10 @@ class PartialObject:
                 raise OSError(f"a chunk of {length:,} bytes where {missing:,} are missing")
             chunk = memoryview(bytearray(length)) if fetch.path else self.next_view(length)
             await stream.receive_into(chunk, max(batch - length, 0))
-            if xxh3_64_intdigest(chunk) != checksum:
+            if stream.checksum(chunk) != checksum:
                 raise OSError("a chunk was damaged in transit")
             if self._file is not None:
                 await on_disk(self._services, self._file.write, chunk, plan.have)
-            else:
-                self._checksums[plan.have] = length, checksum
             self.add_received(length)
             if self._fed:  # forward it now, even if more is ready to read
                 await trio.lowlevel.checkpoint()
@@ -143,12 +139,9 @@ class PartialObject:
                 await self._changed.park()
                 continue
             self._check()
-            length, checksum = self._checksums.get(at, (0, 0))
-            if not length:
-                length = min(CHUNK_BYTES, plan.have - at)
-                checksum = xxh3_64_intdigest(self._arena.write_view(offset + at, length, fresh=True))
-            await send_chunk(stream, self._arena, offset + at, length, checksum)
-            at += length
+            end = min(at + CHUNK_BYTES, plan.have)
+            await send_memory(stream, self._arena, offset, at, end)
+            at = end
             await trio.lowlevel.checkpoint()
 
     def _check(self) -> None:

@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable
 
 import trio
+from xxhash import xxh3_64_intdigest
 
 from ftray import system
 from ftray.wire import tcp
@@ -24,8 +25,6 @@ SILENCE_S = 10.0
 """A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
 _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
 """Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
-ENCRYPTED_BYTES = 112 << 10
-"""With TLS the data passes through this process, in pieces that stay in the processor's cache."""
 YIELD_BYTES = 4 << 20
 """A transfer lets other tasks run after so many bytes, which take one or two milliseconds."""
 BATCH_BYTES = 2 << 20
@@ -72,10 +71,16 @@ class Stream:
             except BlockingIOError:
                 await self._wait(writable=True)
 
-    async def copy(self, fd: int, offset: int, count: int) -> None:
-        """Sends a part of a file, or of shared memory."""
+    def checksum(self, data: bytes | memoryview) -> int:
+        """The XXH3 of data on this stream; 0 with TLS, which checks each record itself."""
+        return 0 if is_encrypted(self.sock) else xxh3_64_intdigest(data)
+
+    async def copy(self, view: memoryview, fd: int, offset: int) -> None:
+        """Sends a view of shared memory, which lies at `offset` of a file. Without TLS, the kernel reads it there."""
+        count = view.nbytes
         if is_encrypted(self.sock):
-            return await self._copy_encrypted(fd, offset, count)
+            await self.send_all(view)
+            return await self._count(count)
         while count:
             try:
                 sent = system.sendfile(self.sock.fileno(), fd, offset, count)
@@ -85,23 +90,13 @@ class Stream:
             except OSError as error:
                 if error.errno not in _NO_SENDFILE:
                     raise
-                data = system.pread(fd, count, offset)
-                await self.send_all(data)
-                sent = len(data)
+                await self.send_all(view[-count:])
+                sent = count
             if not sent:
                 raise OSError("the file is truncated")
             offset += sent
             count -= sent
             await self._count(sent)
-
-    async def _copy_encrypted(self, fd: int, offset: int, count: int) -> None:
-        end = offset + count
-        while offset < end:
-            if not (data := system.pread(fd, min(end - offset, ENCRYPTED_BYTES), offset)):
-                raise OSError("the file is truncated")
-            await self.send_all(data)
-            offset += len(data)
-            await self._count(len(data))
 
     async def wait_for_input(self) -> None:
         """Waits, without a timeout, until the peer has sent something or closed the connection."""

@@ -9,7 +9,7 @@ So they all copy from the source. Other machines forward their chunks to each ot
 
 Rules
 - The kernel copies from shared memory to the socket (`sendfile`), and from there to the destination (`recv_into`). This
-  process reads the data only for checksums and for TLS.
+  process reads the data only for TLS, or else for checksums.
 - The kernel may read sent memory until the receiver has the data; only then may that space be reused.
 - A connection carries one object after another, and is closed after any error.
 - If the source is lost, received data is kept. Another node sends the rest, after checking that it has the same value.
