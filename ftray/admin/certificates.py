@@ -1,6 +1,6 @@
 """Creates, renews and describes the certificates of a cluster.
 
-Role: shell. The only module that imports `cryptography`; nodes need just the standard library (`wire/tls_folder.py`).
+Role: shell. `wire/tls_folder.py` loads the files that this module writes.
 
 Rules: the CA's key is kept outside the folder, which is copied to every machine. A renewal keeps the certificate's key
 and replaces one file atomically, so a running node never sees a mismatched pair.
@@ -9,6 +9,7 @@ and replaces one file atomically, so a running node never sees a mismatched pair
 from __future__ import annotations
 
 import contextlib
+import hmac
 import ipaddress
 import os
 import re
@@ -32,6 +33,8 @@ DAYS = 365
 CA_DAYS = 3650
 CLOCK_SKEW = timedelta(hours=1)
 """Certificates are valid from this long before their creation."""
+_DERIVED_KEY_BYTES = 31
+"""Any number of this size is below the order of the curve."""
 _HOST_NAME = re.compile(r"(\*\.)?[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _KEY_USAGES = (
     "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement",
@@ -59,15 +62,7 @@ def create(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str
             "or run `ftray certs renew`"
         )
     signer = ec.generate_private_key(ec.SECP256R1())
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = _subject(f"ftray CA {os.urandom(4).hex()}")
-    authority = (
-        _builder(subject, subject, signer, signer, datetime.now(UTC) + timedelta(days=max(CA_DAYS, days + 1)))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage("key_cert_sign", "crl_sign"), critical=True)
-        .sign(signer, hashes.SHA256())
-    )
-    contents = _key_pem(signer), _pem(authority), _key_pem(key), _pem(_issue(authority, signer, key, names, days))
+    contents = _key_pem(signer), *_authority_key_and_certificate(signer, f"ftray CA {os.urandom(4).hex()}", names, days)
     os.makedirs(folder, mode=0o700, exist_ok=True)
     with contextlib.ExitStack() as undo:
         for path, content in zip(paths, contents):
@@ -75,6 +70,27 @@ def create(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str
                 undo.callback(os.unlink, path)
                 file.write(content)
         undo.pop_all()
+
+
+def derived_from(secret: bytes, host: str) -> tuple[bytes, bytes, bytes]:
+    """Returns a CA, a new key and its certificate for `host`, as PEM. All who know the secret get the same CA."""
+    number = int.from_bytes(hmac.digest(secret, b"ftray authority", "sha256")[:_DERIVED_KEY_BYTES])
+    signer = ec.derive_private_key(number, ec.SECP256R1())
+    return _authority_key_and_certificate(signer, "ftray CA", [host_name(host)], CA_DAYS)
+
+
+def _authority_key_and_certificate(
+    signer: ec.EllipticCurvePrivateKey, name: str, names: Sequence[x509.GeneralName], days: int
+) -> tuple[bytes, bytes, bytes]:
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = _subject(name)
+    authority = (
+        _builder(subject, subject, signer, signer, datetime.now(UTC) + timedelta(days=max(CA_DAYS, days + 1)))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage("key_cert_sign", "crl_sign"), critical=True)
+        .sign(signer, hashes.SHA256())
+    )
+    return _pem(authority), _key_pem(key), _pem(_issue(authority, signer, key, names, days))
 
 
 def renew(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str | None = None) -> None:

@@ -151,9 +151,14 @@ def no_tls_option(function: F) -> F:
         "--no-tls",
         is_flag=True,
         expose_value=False,
-        callback=lambda ctx, param, is_given: is_given and _export(ctx, "FTRAY_ENCRYPT_LINKS", "0"),
+        callback=_export_no_tls,
         help="Do not encrypt links between machines, unless there is a --tls-dir. Nodes take this from their heads.",
     )(function)
+
+
+def _export_no_tls(ctx: click.Context, param: click.Parameter, is_given: bool) -> None:
+    if is_given:
+        _export(ctx, "FTRAY_ENCRYPT_LINKS", "0")
 
 
 def _export_tls_dir(ctx: click.Context, param: click.Parameter, folder: str | None) -> None:

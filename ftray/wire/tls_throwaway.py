@@ -16,7 +16,7 @@ from functools import cache
 from ftray.atomic_files import replacing, unique_beside, write_all
 
 FILE = "sockets/tls.pem"
-"""Its place in the session folder. That subfolder ends with the node."""
+"""The certificate and its key lie here in the session folder. That subfolder ends with the node."""
 _KEY_START = "-----BEGIN PRIVATE KEY-----"
 
 

@@ -194,7 +194,8 @@ def test_an_older_serve_that_calls_grpc_itself_gets_a_guarded_port(tmp_path):
         "serve/_private/request_router/__init__.py": "",
         "serve/_private/request_router/replica_wrapper.py": "import grpc",
     }
-    grpc = "from unittest.mock import MagicMock\naio = MagicMock(ServerInterceptor=object)"
+    grpc = "from unittest.mock import MagicMock\naio = MagicMock()\n"
+    grpc += "ssl_server_credentials = MagicMock()\nssl_channel_credentials = MagicMock()"
     program = """
         import grpc, pickle
         from unittest.mock import Mock
@@ -202,15 +203,15 @@ def test_an_older_serve_that_calls_grpc_itself_gets_a_guarded_port(tmp_path):
         from ray.serve._private.request_router import replica_wrapper
         from ftray.compat.raylibs.serve import replica_grpc
 
-        replica_grpc.running_core = lambda: Mock(runtime=Mock(token=b"token", reactor=Mock(tls_dir="")))
+        replica_grpc.running_core = lambda: Mock(runtime=Mock(token=b"token"))
         replica_grpc.get_node_ip_address = lambda: "127.0.0.1"
         replica.grpc.aio.server(options=[]).add_insecure_port("[::]:0")
-        assert grpc.aio.server.call_args.kwargs["interceptors"]
-        grpc.aio.server().add_insecure_port.assert_called_once_with("127.0.0.1:0")
+        assert grpc.aio.server().add_secure_port.call_args.args[0] == "127.0.0.1:0"
+        assert grpc.ssl_server_credentials.call_args.kwargs["require_client_auth"]
 
         of_a_router = pickle.loads(pickle.dumps(replica_wrapper.grpc))
         of_a_router.aio.insecure_channel("127.0.0.1:1").unary_unary("method")(b"request")
-        assert replica_grpc.HEADER in dict(grpc.aio.insecure_channel().unary_unary().call_args.kwargs["metadata"])
+        assert grpc.aio.secure_channel.called and not grpc.aio.insecure_channel.called
     """
     run_with(tmp_path, {**oldest_ray(libraries), "grpc.py": grpc}, program)
 

@@ -143,7 +143,7 @@ def case_replicas_take_grpc_calls_only_from_the_cluster(nodes, folder):
     port = ray.get(actor.__ray_call__.remote(lambda replica: replica._replica_impl._internal_grpc_port))
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError) as refused:
         channel.unary_unary("/ray.serve.ASGIService/HandleRequest")(b"")
-    assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED
+    assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 class Order(BaseModel):
