@@ -92,7 +92,7 @@ class NodeProcess:
 
     @property
     def dashboard_url(self) -> str:
-        """`http://host:port` (`https` with TLS) for a head with a dashboard, else empty."""
+        """`http://host:port` (`https` with a `tls_dir`) for a head with a dashboard, else empty."""
         return str(self.ready.get("dashboard_url", ""))
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -122,7 +122,7 @@ class Cluster:
     maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`. With
     `include_dashboard` each head serves a dashboard on a free port. `autoscaling_config`, a cluster file, turns the
     autoscaler on; `shutdown` removes its machines. With `tls_dir` (default: FTRAY_TLS_DIR), a folder from
-    `ftray certs create`, the cluster uses TLS.
+    `ftray certs create`, the cluster uses those certificates.
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.

@@ -758,7 +758,7 @@ class AuthenticationError(ConnectionRefused):
 
 
 class TlsError(AuthenticationError):
-    """A certificate is unusable or was refused, or only one side of a connection uses TLS."""
+    """A certificate is unusable or was refused, or only one side of a connection has a TLS folder."""
 
 
 class ProtocolVersionError(ConnectionRefused):

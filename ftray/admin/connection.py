@@ -61,7 +61,7 @@ class ClusterAddress:
     token: bytes
     session: Mapping[str, Any] | None = None
     tls_dir: str | None = None
-    """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR, or else that of `session`."""
+    """The folder of certificates, or '' for none. None: FTRAY_TLS_DIR, or else that of `session`."""
 
     @property
     def is_viewer(self) -> bool:

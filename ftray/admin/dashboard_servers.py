@@ -2,7 +2,7 @@
 
 Role: shell. Rule: a token that was read from a local session goes only to the dashboards that this session's cluster
 has published. Other servers get `FTRAY_TOKEN`, which the user has set for that purpose, or no token. A cluster that
-is known to use TLS is addressed with https, also if the user wrote http, so that the token never travels in the clear.
+is known to have a TLS folder is addressed with https, also if the user wrote http.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Server(NamedTuple):
     url: str
     token: str
     tls_dir: str = ""
-    """The folder whose CA has signed its certificate, if its cluster uses TLS."""
+    """The folder whose CA has signed its certificate, if its cluster has one."""
     session_dir: str = ""
     """The local session that has supplied the token, if one has."""
 
@@ -94,7 +94,7 @@ def further_servers(known: list[Server], asked: Server, published: Iterable[str]
     urls = list(published)
     have = {canonical(each.url) for each in known}
     direct = canonical(asked.url) in urls
-    if asked.url.startswith("https:"):  # Maybe behind a proxy: the token must not travel in the clear.
+    if asked.url.startswith("https:"):  # It may be a proxy, the only way to the others.
         urls = [url for url in urls if asked.tls_dir and url.startswith("https:")]
     return [asked._replace(url=url) for url in urls if url not in have and (direct or not is_on_loopback(url))]
 

@@ -22,7 +22,7 @@ from ftray.wire.resolver import look_up
 class Dashboard:
     node_id: str
     url: str
-    """`http://host:port`, or `https://host:port` with TLS."""
+    """`http://host:port`, or `https://host:port` with a TLS folder."""
     reachable: bool
     """False if it listens on the loopback interface of another machine: here, that URL leads to something else."""
 

@@ -214,7 +214,7 @@ def init(
     - "host:port" (for several heads "host:port,host:port") joins the head at that address if it is on this machine, or
       else another node of its cluster here. Without one, it starts a private node that runs no work and ends with this
       program. That needs the cluster's token in FTRAY_TOKEN, and connections in both directions; FTRAY_NODE_HOST,
-      FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address. A cluster with TLS also needs FTRAY_TLS_DIR.
+      FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address. FTRAY_TLS_DIR names a cluster's TLS folder.
     - "ftray://host:port" makes this program a client of that head. It needs the token too, but only one outgoing
       connection, which may be a tunnel and may break. "ftray+https://host/path" does the same through a dashboard.
     - A dashboard's URL stands for the addresses of its heads.

@@ -26,7 +26,7 @@ class ClusterAccess(msgspec.Struct, kw_only=True, frozen=True):
     token: str
     """Hex. Nodes get it as FTRAY_TOKEN, never on a command line."""
     tls_dir: str | None = None
-    """This head's certificate folder, if the cluster uses TLS. Nodes get theirs as FTRAY_TLS_DIR."""
+    """This head's certificate folder, if the cluster has one. Nodes get theirs as FTRAY_TLS_DIR."""
     session_root: str | None = None
     """This head's session root, which local machines share."""
 

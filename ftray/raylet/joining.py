@@ -166,7 +166,7 @@ class Joiner:
         if errors and final:
             return errors[0]
         others = [error for endpoint, error in zip(self._gcs.endpoints, errors) if endpoint != self._gcs.own_endpoint]
-        if len(others) > 1 and all(isinstance(error, TlsError) for error in others):
+        if len(others) > 1 and all(isinstance(error, TlsError | ProtocolVersionError) for error in others):
             return others[0]  # This head differs from all others.
         if not self._spec.of_driver or self._info.cluster_id != ANY_CLUSTER:
             return None

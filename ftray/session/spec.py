@@ -89,7 +89,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     token_file: str | None = None
     """The user's file from which `token` was read. The node writes each rotated token to it."""
     tls_dir: str | None = None
-    """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR."""
+    """The folder of certificates, or '' for none. None: FTRAY_TLS_DIR."""
     config: dict[str, Any] = {}
     fsync: bool | None = None
     """Whether GCS writes survive a power cut; by default, if others can join."""

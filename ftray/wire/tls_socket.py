@@ -163,7 +163,7 @@ class TlsSocket:
         if self._server_side and first == MAGIC[0]:
             with contextlib.suppress(OSError):
                 self.plain.send(refusal_of(TLS_REQUIRED))
-            raise TlsError("a peer connected without TLS")
+            raise TlsError("a peer connected without a TLS folder")
         if not self._server_side and first == NO_TLS:
             raise TlsError(
                 f"it does not use TLS with certificates of its own, but this side does (with {self._folder}): give "

@@ -155,7 +155,7 @@ def create(options: Options, access: ClusterAccess) -> KubernetesProvider:
     """Raises ProviderError."""
     if access.tls_dir and not options.tls_secret:
         raise ProviderError(
-            "the cluster uses TLS, but its pods have no certificates: set tls_secret to a Secret with ca.crt, tls.crt "
+            "the heads have a TLS folder, but the pods have none: set tls_secret to a Secret with ca.crt, tls.crt "
             "and tls.key",
             Failure.REJECTED,
         )
