@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 from ftray import system
 from ftray.exceptions import UsageTypeError
 from ftray.ids import value_id_of
-from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.codec import Serialized, deserialize, serialize
 from ftray.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
 from ftray.tasks.streams import Window, item_id
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
@@ -436,7 +436,7 @@ def yields_returns(message: Push, result: Any) -> bool:
 def only_value(generator: Any) -> Any:
     """The value of a generator task with `num_returns=1`. Raises its error, or one for another number of values."""
     try:
-        return _only(list(itertools.islice(generator, 2)), generator)
+        return _only(list(map(_copy_of, itertools.islice(generator, 2))), generator)
     finally:
         close_quietly(generator)
 
@@ -446,12 +446,19 @@ async def only_async_value(generator: Any) -> Any:
     values = []
     try:
         async for value in generator:
-            values.append(value)
+            values.append(_copy_of(value))
             if len(values) > 1:
                 break
     finally:
         await generator.aclose()
     return _only(values, generator)
+
+
+def _copy_of(item: Any) -> Any:
+    """Returns an item as it is now, since the rest of its generator may change it."""
+    serialized = serialize(item, "return value")
+    refs = {ref.binary(): ref for ref in serialized.refs}
+    return deserialize(serialized.to_bytes(), lambda object_id, *_: refs[object_id])
 
 
 def _only(values: list[Any], generator: Any) -> Any:

@@ -110,6 +110,17 @@ def test_the_last_value_is_what_it_was_at_its_yield(size: int) -> None:
     assert ftray.get(batches.remote(), timeout=GET_S) == [bytes(size)] * 2
 
 
+def test_a_single_value_is_what_it_was_at_its_yield() -> None:
+    @ftray.remote(num_returns=1)
+    def one_batch(actor: Any) -> Iterator[Any]:
+        batch = [ftray.put("value"), actor]
+        yield batch
+        batch.clear()
+
+    ref, actor = ftray.get(one_batch.remote(ftray.remote(Mixed).remote()), timeout=GET_S)
+    assert ftray.get([ref, actor.other.remote()], timeout=GET_S) == ["value", None]
+
+
 @pytest.mark.parametrize("count", [2, 3])
 def test_the_last_return_of_a_durable_actor_carries_a_late_error(count: int) -> None:
     submit = ftray.remote(durable=True)(Sync).remote().parts.options(num_returns=count).remote
