@@ -17,6 +17,7 @@ Rejected: clearing modules (it takes long with large libraries, and their thread
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import io
 import logging
@@ -72,14 +73,13 @@ def finalize(release: Callable[[], None]) -> None:
         _attempt(file, "flush")
     release()
     gc.collect()
-    if not files:
-        return
-    in_use = _layers(_running_locals())
+    in_use = _layers(_running_locals()) if files else {}
     for file in files:
         if id(file) not in in_use and not _is_plain(file):
             _attempt(file, "close")
     for file in files:
         _attempt(file, "flush")
+    ctypes.CDLL(None).fflush(None)  # the files of native code
 
 
 def _open_files() -> list[Any]:

@@ -99,7 +99,7 @@ def test_a_thread_pool_finishes_its_work_after_max_calls(tmp_path: Path) -> None
 def test_files_are_complete_when_shutdown_returns(tmp_path: Path) -> None:
     """A file that an interrupted task was writing does not look complete, and an endless thread does not stop this."""
     code = """
-    import bz2, gzip, io, pathlib, threading
+    import bz2, ctypes, gzip, io, pathlib, threading
     ftray.init(num_cpus=2)
     folder = pathlib.Path(os.environ["FOLDER"])
 
@@ -107,6 +107,9 @@ def test_files_are_complete_when_shutdown_returns(tmp_path: Path) -> None:
     def keep_in_a_module():
         os.kept = io.BufferedWriter(bz2.open(folder / "module", "w"))
         os.kept.write(b"row")
+        libc = ctypes.CDLL(None)
+        libc.fopen.restype = ctypes.c_void_p
+        libc.fputs(b"row", ctypes.c_void_p(libc.fopen(bytes(folder / "native"), b"w")))
 
     @ftray.remote
     def interrupted():
@@ -131,6 +134,7 @@ def test_files_are_complete_when_shutdown_returns(tmp_path: Path) -> None:
     while not (folder / "runs").exists():
         time.sleep(0.01)
     ftray.shutdown()
+    assert (folder / "native").read_bytes() == b"row"
     assert bz2.decompress((folder / "module").read_bytes()) == b"row"
     assert gzip.decompress((folder / "actor").read_bytes()) == b"row"
     """
