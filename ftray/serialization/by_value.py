@@ -4,7 +4,7 @@ Role: shell, called by the pickler and by its pickles. cloudpickle does the basi
 
 - A class defined in this process is unchanged when it comes back in a value, and its instances belong to that same
   class. (cloudpickle would overwrite its methods and attributes with the copies.)
-- An instance of a class with `__slots__` loads in the process that has defined the class.
+- A class has its slots, fields or members (`class_skeletons.py`), and all its attributes in their order.
 - Nested and local classes keep their qualified names, which `retry_exceptions` matches.
 - Enums keep their aliases and member attributes. Cached functions and properties are sent without their caches. Other
   objects that Python would pickle by a name known only to the main program are sent by value too (`TABLE`).
@@ -19,30 +19,47 @@ Rejected: patching functions inside cloudpickle (the replacement would itself be
 
 from __future__ import annotations
 
+import abc
+import collections.abc
 import copyreg
+import dataclasses
 import dis
 import functools
+import inspect
+import numbers
 import sys
 import typing
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum
-from inspect import CO_OPTIMIZED
 from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
+import msgspec
 from cloudpickle import cloudpickle
 
 from ftray import system
+from ftray.exceptions import SerializationError
+from ftray.serialization.class_skeletons import (
+    hook_of,
+    is_importable,
+    remedy_for,
+    skeleton_of,
+    slots_of,
+    struct_annotations,
+)
+from ftray.serialization.deferred_names import annotations_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.reductions import PROTOCOL
 from ftray.serialization.sources import learn, source_of
+from ftray.wire.user_signals import raised_by_handler
 
 _received_classes: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
 """Classes that were not defined in this process, and how often their attributes have been set."""
 lacking_slots: set[int] = set()
-"""The ids of the received classes that declare slots. cloudpickle's copy of a class has a `__dict__` instead."""
+"""The ids of the received classes that declare slots, and have a `__dict__` instead: those of pickles from before
+0.4.0, and enums."""
 _making = system.RLock()
 """Held while a class is created."""
 
@@ -57,7 +74,7 @@ class _State:
 _state = system.process_local(_State)
 
 _ID_AT = {cloudpickle._make_skeleton_class: 4, cloudpickle._make_skeleton_enum: 5}
-"""Argument index of the id by which cloudpickle tracks a class across processes."""
+"""cloudpickle's makers of classes, with the argument index of the id by which it tracks a class across processes."""
 SOURCE = "_ftray_source"
 """The key of the source in a function's state."""
 _KINDS_OF_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
@@ -75,16 +92,8 @@ def reduced(parts: Any, thing: Any) -> Any:
             state[1][SOURCE] = source
         return make_function, arguments, state, None, None, set_function_state
     if make in _ID_AT:
-        if issubclass(thing, Enum):
-            _add_members(thing, arguments[3], *state)
-        elif thing.__qualname__ != thing.__name__:
-            state[0]["__qualname__"] = thing.__qualname__
-        if vars(thing).get("__slots__") == ():
-            state[0]["__slots__"] = ()  # cloudpickle omits what a base has too.
-        for name, value in list(state[0].items()) if "__slots__" in state[0] else ():
-            if type(value) is MemberDescriptorType and value.__objclass__ is thing:
-                del state[0][name]  # cloudpickle overlooks a slot with a mangled name.
-        return make_class, (make, arguments), state, None, None, set_class_state
+        skeleton = (make, arguments) if _is_old_copy(thing) else skeleton_of(thing)
+        return make_class, skeleton, _class_state(thing, state[0]), None, None, set_class_state
     return parts
 
 
@@ -149,7 +158,7 @@ class _InnerCode:
         while ahead:
             each = ahead.pop()
             names.update(dict.fromkeys(each.co_names))
-            if not each.co_flags & CO_OPTIMIZED:  # the body of a class
+            if not each.co_flags & inspect.CO_OPTIMIZED:  # the body of a class
                 steps = dis.get_instructions(each)
                 read.update({step.argval: None for step in steps if step.opname in _READS and step.argval[:2] != "__"})
             ahead += [constant for constant in each.co_consts if type(constant) is CodeType]
@@ -165,17 +174,99 @@ _READS = frozenset(("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"))
 # --- classes ----------------------------------------------------------------------------------------------------------
 
 
-def _add_members(kind: type[Enum], values: dict[str, Any], attributes: dict[str, Any], slots: dict[str, Any]) -> None:
-    """Adds what cloudpickle omits from an enum: aliases, and attributes set by `__init__` or `__new__`."""
-    slot_names = copyreg._slotnames(kind) if getattr(kind, "__slots__", ()) else ()  # type: ignore[attr-defined]
-    for name, member in kind.__members__.items():
-        if name not in values:
-            values[name] = member.value
+def _is_old_copy(kind: type) -> bool:
+    """Whether the class was loaded from a stored pickle that has no description of its slots."""
+    return id(kind) in lacking_slots and not issubclass(kind, Enum)
+
+
+def _class_state(kind: type, found: dict[str, Any]) -> tuple[Any, ...]:
+    """The argument of `set_class_state`. `found` are the attributes as cloudpickle would send them.
+
+    An attribute may contain instances of the class, as in a table of constants. Loading them needs the methods, so two
+    `_Preset`s come first."""
+    if issubclass(kind, Enum):
+        attributes = {name: value for name, value in found.items() if name not in kind.__members__}
+        attributes.update((name, vars(kind)[name]) for name in ("_new_member_", "_use_args_"))
+        return attributes, _member_attributes(kind)
+    attributes = _attributes_of(kind, found)
+    first = {name: attributes[name] for name in _FOR_INSTANCES if name in attributes}
+    code = {
+        name: value
+        for name, value in attributes.items()
+        if name not in first and name != "__slots__" and (_is_special(name) or isinstance(value, _KINDS_OF_CODE))
+    }
+    return *(_Preset(kind, each) for each in (first, code) if each), _abcs_of(kind), attributes, {}
+
+
+def _attributes_of(kind: type, found: dict[str, Any]) -> dict[str, Any]:
+    """A class's attributes in their order. cloudpickle sorts them, and omits those that any base has too."""
+    own = dict(vars(kind))
+    slots = slots_of(kind)
+    attributes = {
+        "".join(name): found.get(name, value)  # Whether a name is interned must not show in the pickle.
+        for name, value in own.items()
+        if name not in slots and name not in _NOT_SENT and (name in found or not _can_inherit(kind, name, value))
+    }
+    if kind.__qualname__ != kind.__name__:
+        attributes["__qualname__"] = kind.__qualname__
+    if "__slots__" in own:
+        attributes["__slots__"] = tuple(slots) if isinstance(own["__slots__"], Iterator) else own["__slots__"]
+    if issubclass(kind, msgspec.Struct):
+        attributes["__annotations__"] = struct_annotations(kind)
+        for name in _OF_STRUCT_SKELETONS:
             attributes.pop(name, None)
+    elif own.get("__annotate_func__") is not None:  # Since Python 3.14, annotations are evaluated on access.
+        attributes["__annotations__"] = annotations_of(kind)
+    return attributes
+
+
+def _can_inherit(kind: type, name: str, value: Any) -> bool:
+    """Whether an attribute is left to a base. An ordinary one is left only to an importable base, whose own object it
+    has to be."""
+    base = next((each for each in kind.__mro__[1:] if name in vars(each)), None)
+    if base is None or vars(base)[name] is not value:
+        return False
+    return _is_special(name) or (type(value) not in _SCALARS and is_importable(base))
+
+
+def _is_special(name: str) -> bool:
+    return name[:2] == name[-2:] == "__"
+
+
+def _abcs_of(kind: type) -> list[Any]:
+    """The standard abstract classes with which the class is registered."""
+    return [each for each in _STANDARD_ABCS if weakref.ref(kind) in abc._get_dump(each)[0]]  # type: ignore[attr-defined]
+
+
+_FOR_INSTANCES = ("__hash__", "__eq__", "__setstate__", "__dataclass_fields__")
+_NOT_SENT = frozenset(("__dict__", "__weakref__", "__annotate_func__", "__msgspec_cache__"))
+_OF_STRUCT_SKELETONS = ("__struct_fields__", "__struct_encode_fields__", "__struct_defaults__", "__match_args__")
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_STANDARD_ABCS = [getattr(module, name) for module in (collections.abc, numbers) for name in module.__all__]
+
+
+class _Preset:
+    """Sets attributes of a class when it is unpickled."""
+
+    def __init__(self, kind: type, attributes: dict[str, Any]) -> None:
+        self._arguments = kind, attributes
+
+    def __reduce__(self) -> Any:
+        return preset_class, self._arguments
+
+
+def _member_attributes(kind: type[Enum]) -> dict[str, dict[str, Any]]:
+    """The attributes that `__init__` or `__new__` has set, by member."""
+    slot_names = [name for each in kind.__mro__ for name in slots_of(each) if not _is_special(name)]
+    if getattr(kind, "__slots__", ()):
+        slot_names += copyreg._slotnames(kind)  # type: ignore[attr-defined]
+    found = {}
+    for name, member in kind.__members__.items():
         own = {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
         own.update((key, getattr(member, key)) for key in slot_names if hasattr(member, key))
         if own and member.name == name:
-            slots[name] = own
+            found[name] = own
+    return found
 
 
 _OF_MEMBERS = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))
@@ -186,9 +277,10 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
     """The matching class of this process, or a new one whose attributes are set afterwards.
 
     Skips `__init_subclass__` of bases sent by value. It ran where the class was defined, its arguments are lost, and
-    its effects are among the attributes.
+    its effects are among the attributes. Raises SerializationError if the class cannot be made.
     """
-    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[_ID_AT[make]])
+    class_id = arguments[_ID_AT.get(make, 1)]
+    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
     if known is not None:
         found: type = known
         return found
@@ -200,13 +292,26 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
         ]
         try:
             for base, _ in hooks:
-                delattr(base, "__init_subclass__")
-            made = make(*arguments)
+                hook_of(type(base), "__delattr__")(base, "__init_subclass__")
+            with _naming_failures(arguments[1 if make in _ID_AT else 3]):
+                made: type = cloudpickle._lookup_class_or_track(class_id, make(*arguments))
         finally:
             for base, hook in hooks:
-                setattr(base, "__init_subclass__", hook)  # noqa: B010
+                _set_attributes(base, {"__init_subclass__": hook})
     _received_classes.setdefault(made, 0)
     return made
+
+
+@contextmanager
+def _naming_failures(name: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if raised_by_handler(error):
+            raise
+        raise SerializationError(
+            f"the class {name} was sent by value, and cannot be rebuilt here: {error!r}. {remedy_for(name)}"
+        ) from error
 
 
 def _classes_in(arguments: tuple[Any, ...]) -> list[type]:
@@ -214,6 +319,26 @@ def _classes_in(arguments: tuple[Any, ...]) -> list[type]:
     bases = next(each for each in arguments if type(each) is tuple)
     plain = [getattr(each, "__origin__", each) for each in bases]
     return [each for each in plain if isinstance(each, type)]
+
+
+def _set_attributes(made: type, attributes: dict[str, Any]) -> None:
+    assign = hook_of(type(made), "__setattr__")
+    with _naming_failures(made.__name__):
+        for name, value in attributes.items():
+            if name == "_abc_impl":
+                for subclass in value:
+                    abc.ABCMeta.register(made, subclass)  # type: ignore[arg-type]
+            else:
+                assign(made, name, value)
+        if "__firstlineno__" in attributes:  # Setting `__module__` deletes it.
+            assign(made, "__firstlineno__", attributes["__firstlineno__"])
+
+
+@stable_name
+def preset_class(made: type, attributes: dict[str, Any]) -> None:
+    """Sets some attributes of a class that is arriving for the first time, before the others are loaded."""
+    if _received_classes.get(made) == 0:
+        _set_attributes(made, attributes)
 
 
 @stable_name
@@ -225,7 +350,14 @@ def set_class_state(made: type, state: Any) -> None:
     arrivals = _received_classes.get(made)
     if arrivals is None:
         return
-    attributes, slots = state
+    *earlier, attributes, members = state
+    lacks_slots = "__slots__" in attributes and "__slots__" not in vars(made)
+    if earlier and not arrivals:
+        for abstract in earlier[-1]:
+            abstract.register(made)
+        for name in attributes:
+            if name in vars(made) and not _is_special(name) and isinstance(attributes[name], _KINDS_OF_CODE):
+                hook_of(type(made), "__delattr__")(made, name)  # It is set again in its place in the order.
     if arrivals and _state.modules is not None:
         there = vars(made)
         attributes = {
@@ -233,14 +365,18 @@ def set_class_state(made: type, state: Any) -> None:
             for name, value in attributes.items()
             if name not in there or name == "_abc_impl" or isinstance(value, _KINDS_OF_CODE)
         }
-    cloudpickle._class_setstate(made, (attributes, {}))
-    for name, own in slots.items():
+    _set_attributes(made, attributes)
+    for name, own in members.items():
         member: Any = made[name]  # type: ignore[index]
-        member.__dict__.update(own)
+        for key, value in own.items():
+            if type(inspect.getattr_static(made, key, None)) is MemberDescriptorType:
+                object.__setattr__(member, key, value)
+            else:
+                member.__dict__[key] = value
     _received_classes[made] = arrivals + 1
     if _state.arrived is not None:
         _state.arrived.append(made)
-    if not arrivals and "__slots__" in attributes and not issubclass(made, (tuple, BaseException)):
+    if lacks_slots and not issubclass(made, (tuple, BaseException)):
         lacking_slots.add(id(made))
         weakref.finalize(made, lacking_slots.discard, id(made))
 
@@ -403,6 +539,11 @@ def reduce_random_function(method: Any) -> Any:
     return NotImplemented
 
 
+def _reduce_missing(marker: Any) -> Any:
+    """A field without a default is recognised by the identity of this marker."""
+    return (getattr, (dataclasses, "MISSING")) if marker is dataclasses.MISSING else marker.__reduce_ex__(PROTOCOL)
+
+
 def _reduce_weak_dict(weak: Any) -> Any:
     return type(weak), (dict(weak),)
 
@@ -410,6 +551,7 @@ def _reduce_weak_dict(weak: Any) -> Any:
 TABLE: dict[type, Callable[[Any], Any]] = {
     type(functools.lru_cache(_reduce_weak_dict)): _reduce_cached_function,
     functools.cached_property: _reduce_cached_property,
+    type(dataclasses.MISSING): _reduce_missing,
     typing.NewType: _reduce_new_type,
     typing.ParamSpec: _reduce_type_parameter,
     typing.TypeVarTuple: _reduce_type_parameter,

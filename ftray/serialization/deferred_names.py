@@ -20,8 +20,8 @@ from typing import Any
 from ftray.serialization.pickled_names import stable_name
 
 
-def annotations_of(function: FunctionType) -> dict[str, Any]:
-    """A function's annotations; as text if they can't be evaluated."""
+def annotations_of(function: FunctionType | type) -> dict[str, Any]:
+    """A function's or class's annotations; as text if they can't be evaluated."""
     try:
         return _evaluated(function)
     except Exception:  # evaluating them runs user code
@@ -30,7 +30,7 @@ def annotations_of(function: FunctionType) -> dict[str, Any]:
         return found
 
 
-def _evaluated(function: FunctionType) -> dict[str, Any]:
+def _evaluated(function: FunctionType | type) -> dict[str, Any]:
     return function.__annotations__
 
 

@@ -27,6 +27,7 @@ from typing import Any
 
 from ftray.exceptions import SerializationError
 from ftray.serialization.by_value import TABLE
+from ftray.serialization.class_skeletons import remedy_for
 from ftray.serialization.deferred_names import annotations_of
 from ftray.serialization.pickler import registered
 from ftray.serialization.sources import codes_of
@@ -60,13 +61,22 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
     # If no part fails alone, the failure did not recur: report the original error.
     trail: Trail = ((names, None),)
     try:
-        trail, error = search.among(parts, (), 0) or (trail, error)
+        trail, error = search.among(parts, (), 0) or search.best or (trail, error)
     except _SearchLimitError:
         trail, error = search.best or (trail, error)
     except Exception:  # a search must not replace the error it is to explain
         trail = search.best[0] if search.best else trail
     path = "".join(name for name, _ in trail)
-    return SerializationError(f"{path}: {describe_error(error)}. {_REMEDY}", path)
+    return SerializationError(f"{path}: {describe_error(error)}. {_remedy(trail)}", path)
+
+
+def _remedy(trail: Trail) -> str:
+    """A class on the path is sent by value, since its parts would not be pickled otherwise."""
+    kind = next((value for _, value in trail if issubclass(type(value), type)), None)
+    if kind is None:
+        return _REMEDY
+    otherwise = "" if kind is trail[-1][1] else " Or leave that part out, and create it inside the task."
+    return remedy_for(kind.__name__) + otherwise
 
 
 def culprits(value: Any, name: str, attempt: Attempt, depth_max: int) -> list[tuple[Trail, Exception]]:

@@ -17,6 +17,7 @@ PICKLED_AS = {
     "ftray.serialization.pickler": "ftray.worker.pickler",
     "ftray.durable.pickling.actor_state": "ftray.serialization.actor_state",
     "ftray.serialization.by_value": "ftray.worker.by_value",
+    "ftray.serialization.class_skeletons": "ftray.serialization.class_skeletons",
     "ftray.serialization.deferred_names": "ftray.worker.late_names",
     "ftray.serialization.polars_frames": "ftray.serialization.polars_frames",
     "ftray.worker.rpc.function_table": "ftray.worker.exports",
@@ -33,7 +34,7 @@ MOVED_DEFINITIONS = (
     "_load_exception", "_load_memoryview", "_set_array_state", "_set_exception_state", "_unbound", "actor_class",
     "examine", "get_gpu_ids", "hash_first", "hash_value", "imported", "load_map", "load_ref", "load_sentinel",
     "load_storage", "make_cached_function", "make_class", "make_forward_ref", "make_function", "make_type_alias",
-    "set_class_state", "set_function_state",
+    "preset_class", "set_class_state", "set_function_state",
 )  # fmt: skip
 """What pickles look up under the former names of these modules."""
 

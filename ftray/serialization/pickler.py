@@ -325,11 +325,12 @@ def _load_memoryview(buffer: Any, format: str, shape: tuple[int, ...]) -> memory
 def _reduce_exception(error: BaseException, kind: type[BaseException]) -> Any:
     """Rebuilds an exception without calling an `__init__` whose parameters may differ from its `args`.
 
-    Pickle's default calls `type(*args)`, which fails in the reader for such a class. A class with its own `__reduce__`,
-    or a registered reducer, is left alone.
+    Pickle's default calls `type(*args)`, which fails in the reader for such a class, and it loses slots. A class with
+    its own `__reduce__`, or a registered reducer, is left alone.
     """
     base: Any = solid_base(kind)
-    if (kind.__init__ is base.__init__ and kind.__new__ is base.__new__) or kind in copyreg.dispatch_table:
+    is_plain = kind.__init__ is base.__init__ and kind.__new__ is base.__new__ and not hasattr(kind, "__slots__")
+    if is_plain or kind in copyreg.dispatch_table:
         return NotImplemented
     untouched: Any = kind
     for name in ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"):

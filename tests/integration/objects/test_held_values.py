@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -128,3 +129,11 @@ def test_a_child_keeps_its_value_after_its_driver_is_killed(cluster: Cluster, dr
     other.join()
     assert other.exitcode == -signal.SIGKILL
     check_the_reader(tmp_path)
+
+
+def test_a_struct_of_the_program_keeps_its_fields_in_a_worker(driver: None) -> None:
+    class Order(msgspec.Struct):
+        count: int = 0
+
+    parse = ftray.remote(lambda text: msgspec.json.decode(text, type=Order))
+    assert ftray.get(parse.remote(b'{"count": 5}')) == Order(5)
