@@ -163,7 +163,10 @@ unlink = os.unlink
 exists = os.path.exists
 realpath = os.path.realpath
 getcwd = os.getcwd
-chdir = os.chdir
+
+
+def chdir(path: str) -> None:
+    os.chdir(path)  # A reference to the function would avoid `portability/chdir_calls.py`.
 
 
 def file_size(fd: int) -> int:

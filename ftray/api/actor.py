@@ -358,7 +358,7 @@ class ActorClass(Makes[T, P]):
             durable=facts.durable,
             checkpoint_every=options.get("checkpoint_every") or 0,
             max_idempotency_keys=options.get("max_idempotency_keys") or 0,
-            directory=core.runtime.directory_for_call(),
+            directory=core.runtime.directory.for_call(system.wall_time()) or "",
         )
         registration: dict[str, Any] = dict(  # noqa: C408
             actor_id=actor_id,

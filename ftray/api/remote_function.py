@@ -162,7 +162,7 @@ class RemoteFunction(Runs[F]):
         self._core = core
 
     def _ftray_follow(self, core: Core) -> None:
-        """Sends the function again, since something that it reads has changed. Raises as `_ftray_bind` does."""
+        """Takes up the function's present version, and sends that if needed. Raises as `_ftray_bind` does."""
         if self._checkpointing is not None:  # The keys of its calls change too.
             self._ftray_bind(core)
             return
@@ -223,12 +223,9 @@ class RemoteFunction(Runs[F]):
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
         options = self._task_options.for_repeated_parent if context.is_repeated else self._task_options
-        try:
-            has_moved = system.getcwd() != runtime.directory
-        except OSError:  # It was deleted.
-            has_moved = False
-        if has_moved:
-            options = in_directory(options, runtime.directory_for_call())
+        now_s = system.wall_time()
+        if directory := runtime.directory.for_call(now_s):
+            options = in_directory(options, directory)
         if options.copies > 1:
             check_nodes(core, options.copies, self._what)
         submit = None
@@ -237,13 +234,13 @@ class RemoteFunction(Runs[F]):
         info, version = self._ftray_info, self._version
         if version is not None:
             kwargs = version.attach(kwargs)
-            if version.is_worth_exporting and self._watch is not None:
-                self._watch.expire()
+            if version.is_worth_exporting:
+                self._ftray_follow(core)
         data, deps, holds, kept = pack(core, args, kwargs, info.name) if args or kwargs else NOTHING
         count = self._num_returns
         if info.captured_ids:
             holds += info.captured_ids
-        task_id = context.prefix + context.counter().to_bytes(4, "little")
+        task_id = (context.known_prefix or context.prefix) + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id,
             info,
@@ -258,7 +255,7 @@ class RemoteFunction(Runs[F]):
             self._node_retries,
             0,
             context.task_id,
-            system.wall_time(),
+            now_s,
         )
         if count != 1:
             task.slices = self._slices

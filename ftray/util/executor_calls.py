@@ -23,7 +23,7 @@ from ftray.serialization.by_value import arrivals_of
 from ftray.serialization.codec import deserialize
 from ftray.worker.core import get_core
 from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.state import current_directory
+from ftray.worker.runtime.current_directory import current_directory
 from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
 
 FUNCTIONS_MAX = 512

@@ -97,22 +97,22 @@ class Version:
         leaves = {} if watch is None else watch.leaves
         known = {key: part for key, leaf in leaves.items() if (part := _part_of(leaf, inline_bytes_max))}
         pickler = _SplittingPickler(known)
-        self._data, self.id = serialize_function(function, (pickler.file, pickler))
+        self.data, self.id = serialize_function(function, (pickler.file, pickler))
         self._refs = pickler.refs
         self._parts = pickler.parts
-        self._is_large = len(self._data) > inline_bytes_max
+        self._is_large = len(self.data) > inline_bytes_max
         self._attached_bytes = 0
 
     @cached_property
     def _arguments(self) -> dict[str, Any]:
         return {
             HEADER: (self.id, self._refs, list(self._parts)),
-            self.id.hex(): _Part(self._data).stored() if self._is_large else self._data,
+            self.id.hex(): _Part(self.data).stored() if self._is_large else self.data,
             **{name: part.stored() for name, part in self._parts.items()},
         }
 
     def attach(self, kwargs: dict[str, Any]) -> dict[str, Any]:
-        self._attached_bytes += len(self._data)
+        self._attached_bytes += len(self.data)
         return kwargs | self._arguments
 
     @property
@@ -127,7 +127,7 @@ class Snapshot:
     def __init__(self, core: Core, function: Any, earlier: Snapshot | None) -> None:
         core.functions.note_use(function)
         self._function = function
-        self.watch: Watch | None = watch_of(function, core.runtime.config, earlier and earlier.watch)
+        self.watch: Watch | None = watch_of(function, core.runtime.config, earlier.watch if earlier else None)
         self.version: Version | None = None
         """What each call must attach."""
         self.of_checkpoints: dict[Any, Any] = {}
@@ -136,7 +136,7 @@ class Snapshot:
         """The latest export of each variant, also by earlier snapshots."""
         self.exported_id: bytes = earlier.exported_id if earlier else b""
         """The id that the exported function has as a `Version`."""
-        self._earlier_version: Version | None = earlier and earlier.version
+        self._earlier_version: Version | None = earlier.version if earlier else None
 
     def is_current(self) -> bool:
         return self.watch is None or self.watch.is_current()
@@ -154,6 +154,10 @@ class Snapshot:
             else:
                 info = self._export_function(core)
             self._infos[variant] = info
+        if (version := self.version) is not None and version.is_worth_exporting:
+            info = FunctionInfo(version.id, self._function.__name__)
+            self._publish(core, None, info, version.data, self.exported[Carrier])
+            self._infos[None], self.exported_id, self.version = info, version.id, None
         return self._infos[variant]
 
     def _export_function(self, core: Core) -> FunctionInfo:
@@ -171,11 +175,7 @@ class Snapshot:
         exported = self.exported[None]
         if version.id == self.exported_id:
             return exported
-        if earlier is not None and earlier.id == version.id:
-            if earlier.is_worth_exporting:
-                return self._export_function(core)
-            version = earlier
-        self.version = version
+        self.version = earlier if earlier is not None and earlier.id == version.id else version
         if Carrier not in self.exported:
             self._export(core, Carrier, Carrier(self._function.__name__, exported.function_id))
         return self.exported[Carrier]
@@ -185,12 +185,15 @@ class Snapshot:
         before = self.exported.get(variant) or self.exported.get(None)
         if before is not None and before.function_id == info.function_id:
             return before
+        self._publish(core, variant, info, data, before)
+        return info
+
+    def _publish(self, core: Core, variant: Any, info: FunctionInfo, data: bytes, before: FunctionInfo | None) -> None:
         core.functions.export(info, data, droppable=True)
         info.first_site = call_site()
         if before is not None:
             info.take_estimates(before)
         self.exported[variant] = info
-        return info
 
 
 # --- in the worker ----------------------------------------------------------------------------------------------------

@@ -80,7 +80,7 @@ def _last_restore(core: Core, actor_id: bytes) -> bytes:
 def examine_files(files: bytes) -> bytes:
     """The `Status` of each of the encoded files on this node. Runs as a task."""
     core = get_core()
-    roots = checkpoints_of(core).tracer.roots or Roots(core.runtime.directory)
+    roots = checkpoints_of(core).tracer.roots or Roots(core.runtime.directory.home)
     return bytes(status_of(file, roots) for file in msgspec.msgpack.decode(files, type=list[File]))
 
 
@@ -90,7 +90,7 @@ def checks_for(core: Core, make_remote: MakeRemote, site: bytes) -> FootprintChe
     assert checkpoints.handoff is not None
     roots = None
     if runtime.config.watch_checkpoint_files:
-        roots = checkpoints.tracer.roots or Roots(runtime.directory)
+        roots = checkpoints.tracer.roots or Roots(runtime.directory.home)
     is_uploaded = runtime.is_driver and has_uploads(runtime.environment)
     cluster = _Cluster(core, make_remote)
     return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs)

@@ -249,7 +249,7 @@ class Submitter:
         """Returns the context that numbers a call, its arguments with its ticket, and the function that submits it if
         it is checkpointed or traced. The calls of a traced task's threads are that task's children."""
         if directory:  # The same relative path means another file there, so it counts like an argument.
-            kwargs = {**kwargs, "current directory": directory.removeprefix(self._core.runtime.directory + "/")}
+            kwargs = {**kwargs, "current directory": directory.removeprefix(self._core.runtime.directory.home + "/")}
         ticket, submit = self._ticket(context, args, kwargs)
         tracer = self._checkpoints.tracer
         if tracer.traces and self._source is not None and (trace := tracer.current()) is not None:

@@ -129,7 +129,7 @@ class Tracer:
     def watch_files(self) -> None:
         """Starts to watch, before this process loads its first task. The simulator's processes share their hooks."""
         if self.roots is None and system.owns_interpreter and self._runtime.config.watch_checkpoint_files:
-            self.roots = roots = Roots(self._runtime.directory)
+            self.roots = roots = Roots(self._runtime.directory.home)
             self._cached = cached = CachedFiles(roots)
             self._events = FileEvents(roots, partial(self._is_wanted, cached), partial(self._on_access, cached))
             if not self._runtime.is_driver:

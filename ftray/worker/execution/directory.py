@@ -1,13 +1,10 @@
 """Puts a worker into the directory in which its next task was submitted, or its actor created.
 
 Role: shell, in the worker's main thread, while no user code runs. A call names its directory only if the submitter has
-left its *home* (`Runtime.directory`): where the driver was at `init`, or the worker after its setup.
+left its home (`runtime/current_directory.py`).
 
 Rule: a worker whose home is not the driver's starts all calls in its home. It has a `working_dir` or a hook that has
 chosen a directory, or its machine lacks the driver's files.
-
-Rejected: wrapping `os.chdir` (it misses `from os import chdir` and native code); an audit hook (it slows the whole
-program, and misses native code too). So submitter and worker each ask the kernel once for each task.
 """
 
 from __future__ import annotations
@@ -16,7 +13,8 @@ import logging
 
 from ftray import system
 from ftray.wire.paths import received
-from ftray.worker.runtime.state import Runtime, current_directory
+from ftray.worker.runtime.current_directory import current_directory
+from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
@@ -30,18 +28,13 @@ class WorkerDirectory:
 
     def set_home(self, of_driver: str) -> None:
         """Makes the current directory the home, once the worker is set up."""
-        home = self._runtime.directory = current_directory()
+        home = self._runtime.directory.home = current_directory()
         self._follows_calls = bool(of_driver) and home == system.realpath(received(of_driver))
 
     def enter(self, of_call: str) -> None:
-        """Also undoes an earlier task's change of directory. A hot path."""
-        home = self._runtime.directory
+        """Also undoes an earlier task's change of directory."""
+        home = self._runtime.directory.home
         wanted = received(of_call) if of_call and self._follows_calls else home
-        try:
-            if system.getcwd() == wanted:
-                return
-        except OSError:  # It was deleted, and another may have its name by now.
-            pass
         try:
             system.chdir(wanted)
         except (OSError, ValueError) as error:

@@ -56,6 +56,7 @@ class TaskRunner:
         self._output = output
         self._clock = clock
         self._directory = directory
+        self._current_directory = runtime.directory
         self._libraries = libraries if libraries.is_preloaded else None
         self._before_user_code = before_user_code
         self._calls: dict[bytes, int] = {}
@@ -111,7 +112,8 @@ class TaskRunner:
         kwargs: Any = None
         result: Any = None
         try:
-            self._directory.enter(message.directory)
+            if self._current_directory.for_call(started) != message.directory:
+                self._directory.enter(message.directory)
             function = self._functions.loaded.get(message.function_id)
             if message.timed and (function is None or message.deps or message.args_bytes):
                 self._clock.hold(link, task_id)

@@ -33,7 +33,8 @@ from ftray.wire.paths import encode_path, received
 from ftray.wire.peer_messages import PeerHello, PeerQuery
 from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.state import Runtime, current_directory
+from ftray.worker.runtime.current_directory import current_directory
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 
 ANSWER_S = 5.0

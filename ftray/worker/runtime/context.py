@@ -6,8 +6,8 @@ Role: shell. The context gives child tasks their ids and their placement group.
 from __future__ import annotations
 
 import contextvars
-import itertools
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 from ftray.ids import children_prefix
@@ -17,8 +17,8 @@ class TaskContext:
     """The task running in the current thread or coroutine: the parent of the tasks it submits."""
 
     __slots__ = (
-        "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
-        "scope", "task_id", "link", "progress", "pool_position", "is_repeated",
+        "known_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name",
+        "place", "scope", "task_id", "link", "progress", "pool_position", "is_repeated",
     )  # fmt: skip
 
     caller: bytes
@@ -34,9 +34,10 @@ class TaskContext:
     """Set only in a job with checkpoints: what names the calls that it submits (`checkpoints/keys.py`)."""
 
     def __init__(self, prefix: bytes, task_id: bytes, attempt: int = 0, name: str = "", actor_id: bytes = b"") -> None:
-        self._prefix = prefix
+        self.known_prefix = prefix
+        """Empty until `prefix` has been computed. A submission saves the property's call."""
         self.task_id = task_id
-        self.counter = itertools.count().__next__
+        self.counter = count().__next__
         self.attempt = attempt
         self.is_repeated = attempt > 0
         """Whether this is a later attempt, or a descendant of one."""
@@ -55,9 +56,9 @@ class TaskContext:
     @property
     def prefix(self) -> bytes:
         """The prefix of its children's ids; hashed when the first child is made, since most tasks have none."""
-        prefix = self._prefix
+        prefix = self.known_prefix
         if not prefix:
-            prefix = self._prefix = children_prefix(self.task_id, self.attempt)
+            prefix = self.known_prefix = children_prefix(self.task_id, self.attempt)
         return prefix
 
 

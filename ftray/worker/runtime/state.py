@@ -20,9 +20,9 @@ from ftray.exceptions import LocalRayletDiedError, NotInitializedError, Reentran
 from ftray.ownership.objects import ObjectTable
 from ftray.ownership.references import ReferenceTable
 from ftray.wire.internal_errors import end_worker, log_error
-from ftray.wire.paths import encode_path
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.worker.runtime.current_directory import CurrentDirectory
 from ftray.worker.runtime.escapes import EscapeRecorder, SuccessorHooks
 from ftray.worker.runtime.observer import TaskObserver, both, process_observers
 
@@ -32,14 +32,6 @@ if TYPE_CHECKING:
 
 IDLE_TICK_MS = Backoff(100.0, 800.0)
 """Initial and maximum interval at which an idle process handles released references."""
-
-
-def current_directory() -> str:
-    """Empty if the directory has been deleted."""
-    try:
-        return system.getcwd()
-    except OSError:
-        return ""
 
 
 class RuntimeHooks(Protocol):
@@ -95,8 +87,7 @@ class Runtime:
         self.namespace = ""
         self.environment = ""
         """The packed runtime environment (JSON) that children inherit. In a driver, the job's."""
-        self.directory = current_directory()
-        """The directory of the calls that name none (`execution/directory.py`)."""
+        self.directory = CurrentDirectory()
         self.raylet_endpoint = ""
         self.root_context = TaskContext(b"", b"")
         self.actor_place = b""
@@ -134,11 +125,6 @@ class Runtime:
         self.worker_id = self.table.worker_id = worker_id
         self.endpoint = endpoint
         self.reactor.open()
-
-    def directory_for_call(self) -> str:
-        """The current directory as a call names it."""
-        directory = current_directory()
-        return "" if directory == self.directory else encode_path(directory)
 
     def observe(self, observer: TaskObserver) -> None:
         """Adds an observer, in place of an earlier one of its class."""

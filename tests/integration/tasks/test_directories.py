@@ -87,6 +87,29 @@ class TestDirectories:
         assert ftray.get(where.remote()) == os.getcwd()
 
 
+@pytest.mark.cold_starts
+@pytest.mark.python_build
+@pytest.mark.parametrize("is_imported_early", [False, True])
+def test_a_change_within_a_burst_is_seen_however_chdir_was_imported(is_imported_early: bool) -> None:
+    code = f"""
+        from ftray.worker.runtime.current_directory import CurrentDirectory
+        if {is_imported_early}:
+            from os import chdir
+        directory = CurrentDirectory()
+        if not {is_imported_early}:
+            from os import chdir
+        assert directory.for_call(0.0) == ""
+        chdir("/proc")
+        assert directory.for_call(0.0) == "/proc"
+
+        import ctypes
+        ctypes.CDLL(None).chdir(b"/dev")
+        say(directory.for_call(0.0), directory.for_call(1.0))
+    """
+    with run_driver(code) as driver:  # Only a burst saves the system call, and only if `os.chdir` is counted.
+        assert driver.out.split() == ["/dev" if is_imported_early else "/proc", "/dev"]
+
+
 @pytest.mark.slow
 def test_a_checkpoint_serves_only_its_own_directory_and_globals(tmp_path: Path) -> None:
     def run(*calls: tuple[str, int]) -> list[str]:
