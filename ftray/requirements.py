@@ -53,6 +53,8 @@ _AFTER_TARGET = re.compile(r";|\s--")
 _EXTRAS = re.compile(r"\[[\w,. -]*+\]$")
 _USER_INFO = re.compile(r"(?<=://)([^\s/:@]*+:(?!\d++/)\S{0,1024}|[^\s/]{1,4096})(?=@)")
 _SECRET_PARAMETER = re.compile(r"([?&][\w-]{0,32}(?:token|key|secret|password|sig|signature)=)[^\s&#`'\"]+", re.I)
+CREDENTIALS_CHARS_MAX = 4200
+"""The longest match of `_USER_INFO`, with its context."""
 
 
 class Option(NamedTuple):
@@ -199,6 +201,12 @@ def hide_credentials(text: str, secrets: Iterable[str] = ()) -> str:
         if len(secret) >= 4:  # a shorter one would match inside ordinary words
             text = text.replace(secret, HIDDEN)
     return _SECRET_PARAMETER.sub(rf"\1{HIDDEN}", _USER_INFO.sub(HIDDEN, text))
+
+
+def credential_spans(text: str) -> list[tuple[int, int]]:
+    """Where the text has credentials of URLs."""
+    users = [match.span() for match in _USER_INFO.finditer(text)] if "@" in text else []
+    return users + [(match.end(1), match.end()) for match in _SECRET_PARAMETER.finditer(text)]
 
 
 # --- validation -------------------------------------------------------------------------------------------------------

@@ -99,7 +99,8 @@ class ClusterLogs:
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
         self._connection = connection
         self._timeout_s = timeout_s
-        session = connection.address.session or {}
+        # The dashboard could read the local files for a viewer too, but only the node masks them.
+        session = {} if connection.address.is_viewer else connection.address.session or {}
         self._local_id: str = session.get("node_id", "") if session.get("session_dir") else ""
         self._local_folder = os.path.join(session.get("session_dir", ""), "logs")
         self._live: dict[str, NodeRecord] = {}

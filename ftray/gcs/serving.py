@@ -18,14 +18,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec import msgpack
+
 from ftray.exceptions import ProtocolError
 from ftray.gcs import snapshot_reads, viewer_reads
 from ftray.gcs.codec import encode_changes
 from ftray.gcs.deferred_requests import DEFERRED_MAX, DeferredRequests
 from ftray.gcs.replica import Replica
-from ftray.gcs.state.namespaces import CREATIONS
+from ftray.gcs.state.namespaces import CREATIONS, HIDDEN_VALUES
 from ftray.gcs.state.tables import Change, Code, KvRecord, Table, kv_key
 from ftray.gcs.watchers import Item, Watcher, WatchHub
+from ftray.masking import Mask
 from ftray.wire.messages import GcsRead, GcsResult, GcsUnwatch, GcsWatch
 from ftray.wire.reactor import Link, Reactor
 
@@ -211,10 +214,15 @@ class ReadService:
         elif table is Table.KV and read.key.startswith(_CREATIONS):
             actor = state.actor(read.key.removeprefix(_CREATIONS))
             record = KvRecord(CREATIONS, actor.actor_id, actor.creation) if actor and actor.creation else None
+        elif table is Table.KV and read.key == kv_key(HIDDEN_VALUES, b"all"):
+            record = KvRecord(HIDDEN_VALUES, b"all", msgpack.encode(sorted(self._hidden_values())))
         if record is None and read.wait:
             self._wait_for(link, link.peer, (table, read.key), read.request)
             return
         self._send_rows(link, read.request, [Change(state.revision, table, read.key, record)])
+
+    def _hidden_values(self) -> set[bytes]:
+        return viewer_reads.hidden_values(self._replica.state.store.kv.values())
 
     def _wait_for(self, link: Link, client: Client, item: Item, request: int) -> None:
         if not link.closed:
@@ -234,7 +242,10 @@ class ReadService:
             self._send_rows(link, request, [Change(state.revision, table, key, record)])
 
     def _send_rows(self, link: Link, request: int, rows: Sequence[Change], whole: Sequence[Table] = ()) -> None:
-        payload = encode_changes(viewer_reads.shown(rows) if link.is_viewer else rows, whole)
+        if link.is_viewer:
+            tokens = (each.hex().encode() for each in link.reactor.keyring.read().accepted)
+            rows = viewer_reads.shown(rows, Mask((*self._hidden_values(), *tokens)))
+        payload = encode_changes(rows, whole)
         revision = self._replica.state.revision
         limit = self._bytes_max()
         if len(payload) > limit + 65536:  # room for a maximum-size value and its framing

@@ -1,6 +1,6 @@
 """The GCS records that the holder of a viewer token may read, and what is removed from them.
 
-Role: pure. Rule: a table or namespace that is not listed is refused.
+Role: pure. Rules: a table or namespace that is not listed is refused. Free text is masked (`masking.py`).
 
 The classes of the values belong to higher layers, so they are edited here as plain data.
 """
@@ -8,6 +8,7 @@ The classes of the values belong to higher layers, so they are edited here as pl
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -22,6 +23,8 @@ from ftray.gcs.state.namespaces import (
     JOB_SUBMISSIONS,
 )
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key
+from ftray.history.storage import COSTS, EVENT_STREAMS, TASKS, VALUES
+from ftray.masking import Mask, values_to_hide
 from ftray.runtime_env import for_viewers
 from ftray.wire.head_messages import GcsRead
 
@@ -32,14 +35,22 @@ def _whole(record: KvRecord) -> bytes:
     return record.value
 
 
-def _without_variables(record: KvRecord) -> bytes:
-    """For the records of `admin/job_records.py`, of which only the submission has the environment."""
-    if record.key.partition(b"\0")[2] != b"s":
-        return record.value
+def _decoded(record: KvRecord) -> Any:
+    return msgpack.decode(record.value)
+
+
+def _is_submission(record: KvRecord) -> bool:
+    return record.namespace == JOB_SUBMISSIONS and record.key.partition(b"\0")[2] == b"s"
+
+
+def _without_variables(record: KvRecord) -> Any:
+    """For the records of `admin/job_records.py`. A submission has the environment, and an outcome has output."""
+    if not _is_submission(record):
+        return _decoded(record) if record.key.partition(b"\0")[2].startswith(b"o") else record.value
     submission = msgpack.decode(record.value)
     request = submission["request"]
     request["runtime_env"] = for_viewers(request.get("runtime_env") or {})
-    return msgpack.encode(submission)
+    return submission
 
 
 def _without_provider_settings(record: KvRecord) -> bytes:
@@ -49,30 +60,57 @@ def _without_provider_settings(record: KvRecord) -> bytes:
     return record.value[:1] + msgpack.encode({"spec": {**shown, "node_types": []}})
 
 
-KEYS: dict[bytes, Callable[[KvRecord], bytes]] = {
+KEYS: dict[bytes, Callable[[KvRecord], Any]] = {
     kv_key(AUTOSCALER, AUTOSCALER_SPEC_KEY): _without_provider_settings,
     kv_key(CLUSTER, b"id"): _whole,
     kv_key(DASHBOARDS, b""): _whole,
-    kv_key(HISTORY, b""): _whole,
-    kv_key(JOB_LOG_TAILS, b""): _whole,
+    **{kv_key(HISTORY, stream): _decoded for stream in (*EVENT_STREAMS, TASKS)},
+    kv_key(HISTORY, COSTS): _whole,
+    kv_key(JOB_LOG_TAILS, b""): _decoded,
     kv_key(JOB_SUBMISSIONS, b""): _without_variables,
 }
-"""The prefixes of the readable keys, each with the function that gives the value to show."""
+"""The prefixes of the readable keys, each with the function that gives the value to show: as bytes, or as
+plain data if it has text to mask."""
 
 
 def may_read(read: GcsRead) -> bool:
     return read.table in TABLES or (read.table == Table.KV and read.key.startswith(tuple(KEYS)))
 
 
-def shown(rows: Iterable[Change]) -> list[Change]:
+def shown(rows: Iterable[Change], mask: Mask) -> list[Change]:
     """The rows as a viewer gets them. A value in an unknown format is left out."""
     found = []
+    contents: list[Any] = []
     for row in rows:
+        content: Any = row.record
         if isinstance(row.record, KvRecord):
             try:
                 (value_of,) = (each for prefix, each in KEYS.items() if row.key.startswith(prefix))
-                row = replace(row, record=replace(row.record, value=value_of(row.record)))
+                content = value_of(row.record)
             except (ValueError, LookupError, TypeError, AttributeError):
                 continue
         found.append(row)
-    return found
+        contents.append(content)
+    return [_with_content(row, content) for row, content in zip(found, mask.fields(contents))]
+
+
+def _with_content(row: Change, content: Any) -> Change:
+    if not isinstance(row.record, KvRecord):
+        return replace(row, record=content)
+    value = content if isinstance(content, bytes) else msgpack.encode(content)
+    return replace(row, record=replace(row.record, value=value))
+
+
+def hidden_values(records: Iterable[KvRecord]) -> set[bytes]:
+    """The values of `env_vars`: those of all submitted jobs, and those that nodes have reported."""
+    listing = (x for x in records if _is_submission(x) or (x.namespace == HISTORY and x.key.startswith(VALUES)))
+    return {value for record in listing for value in _values_in(record)}
+
+
+def _values_in(record: KvRecord) -> Iterable[bytes]:
+    try:
+        if record.namespace == HISTORY:
+            return msgpack.decode(record.value, type=list[bytes])
+        return values_to_hide(msgpack.decode(record.value)["request"]["runtime_env"]["env_vars"])
+    except (ValueError, LookupError, TypeError, AttributeError):
+        return ()

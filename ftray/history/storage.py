@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.history.events import JOB_KINDS, Event, FailedTask
+from ftray.ids import content_hash
 
 VERSION = 1
 """Raised only if old readers would misread a batch. They then skip it."""
@@ -24,6 +25,8 @@ JOBS = b"j"
 TASKS = b"t"
 COSTS = b"c"
 """The stream whose values are the accounts of `costs.py`."""
+VALUES = b"v"
+"""The stream whose records list values of `env_vars`, which are hidden from viewers (`masking.py`)."""
 EVENT_STREAMS = (NODES, PROCESSES, JOBS)
 
 
@@ -38,6 +41,7 @@ LIMITS = {
     JOBS: Limits(3_000, 3 << 20),
     TASKS: Limits(1_000, 2 << 20),
     COSTS: Limits(10_000, 2 << 20),
+    VALUES: Limits(10_000, 4 << 20),
 }
 
 
@@ -88,6 +92,11 @@ def stream_of(event: Event) -> bytes:
 def key_of(stream: bytes, time_s: float, writer_id: bytes, sequence: int) -> bytes:
     """A stream's keys sort by time."""
     return stream + max(0, int(time_s * 1000)).to_bytes(8) + writer_id[:8] + sequence.to_bytes(6)
+
+
+def values_key(time_s: float, record: bytes) -> bytes:
+    """Equal records of one day share a key, however many nodes write them."""
+    return VALUES + max(0, int(time_s // 86_400)).to_bytes(4) + content_hash(record)
 
 
 class Retention:

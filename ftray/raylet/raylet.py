@@ -44,6 +44,7 @@ from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
+from ftray.raylet.base.viewer_masks import ViewerMasks
 from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.far_nodes import FarNodes
@@ -178,7 +179,8 @@ class Raylet:
         self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         job_folders = self.job_folders = JobFolders(reactor, services, info, status, gcs, clients)
-        environments = self.environments = Environments(reactor, services, gcs, info.session_dir, job_folders)
+        masks = ViewerMasks(reactor, gcs)
+        environments = self.environments = Environments(reactor, services, gcs, info.session_dir, job_folders, masks)
 
         first_lease = lease_base(node_id) if info.address else 0
         scheduler = LeaseScheduler(info.resources, first_lease, lambda: reactor.config)
@@ -262,7 +264,7 @@ class Raylet:
         )
         self.store_sizes = StoreSizes(node_id, store, loads, peers.alive)
         loads.on_received.subscribe(self.store_sizes.on_load)
-        self.query_server = QueryServer()
+        self.query_server = QueryServer(masks)
         self.query_server.register_later(partial(self._route_queries, control))
         self._explain_waits()
 
@@ -487,7 +489,8 @@ class Raylet:
         server.register(q.GetTaskStream, self.timeline.on_stream)
         server.register(q.CancelAtOwner, processes.on_cancel)
         server.register(
-            q.ListRuntimeEnvs, lambda query: query.reply({"runtime_envs": self.environments.rows(query.link.is_viewer)})
+            q.ListRuntimeEnvs,
+            lambda query: query.reply({"runtime_envs": self.environments.rows(query.mask is not None)}),
         )
         server.register(q.GetPeers, state.on_peers)
         server.register(q.ListActorStates, lambda query: query.reply({"actor_states": self.state_replica.rows()}))

@@ -17,7 +17,11 @@ import os
 import re
 import stat
 import zlib
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
+
+from ftray.masking import Mask
 
 CHUNK_BYTES = 1 << 20
 CHUNK_BYTES_MAX = 4 << 20
@@ -27,6 +31,8 @@ _BLOCK_BYTES = 1 << 16
 _CHECKED_BYTES = 256
 _SEARCHES_MAX = 5
 _CURSOR = re.compile(r"([0-9a-f]{1,16})-([0-9a-f]{1,15})-([0-9a-f]{1,8})")
+
+Pread = Callable[[int, int, int], bytes]
 
 
 class LogChunk(NamedTuple):
@@ -77,23 +83,30 @@ def read_chunk(
     offset: int = 0,
     cursor: str | None = None,
     size_bytes_max: int = CHUNK_BYTES,
+    mask: Mask | None = None,
 ) -> LogChunk:
     """Reads from `cursor`, or else from the start of the last `lines` lines, or else from `offset`.
 
+    The mask also applies to the checksums in cursors, which would otherwise reveal the text.
     Raises ValueError for invalid arguments, and FileNotFoundError if the folder has no such log.
     """
+
+    def pread(fd: int, size_bytes: int, start: int) -> bytes:
+        read = partial(os.pread, fd)
+        return read(size_bytes, start) if mask is None else mask.part(read, size_bytes, start)
+
     check_request(name, lines, offset, cursor, size_bytes_max)
     with contextlib.ExitStack() as files:
         fd = _open(files, directory, name)
         if cursor is not None:
-            if fd is not None and (position := _position(fd, cursor)) is not None:
-                return _read(fd, position, size_bytes_max)
+            if fd is not None and (position := _position(fd, cursor, pread)) is not None:
+                return _read(fd, position, size_bytes_max, pread)
             if generations := _open_generations(files, directory, name):
-                return _resume(generations, cursor, size_bytes_max)
+                return _resume(generations, cursor, size_bytes_max, pread)
         if fd is None:
             raise FileNotFoundError(f"there is no log file {name!r}")
         size = os.fstat(fd).st_size
-        return _read(fd, min(offset, size) if lines is None else _tail_offset(fd, size, lines), size_bytes_max)
+        return _read(fd, min(offset, size) if lines is None else _tail_offset(fd, size, lines), size_bytes_max, pread)
 
 
 def chunk_of_copy(
@@ -158,9 +171,9 @@ def _open_generations(files: contextlib.ExitStack, directory: str, name: str) ->
     return [fd for fd in opened if fd is not None]
 
 
-def _resume(generations: list[int], cursor: str, size_bytes_max: int) -> LogChunk:
+def _resume(generations: list[int], cursor: str, size_bytes_max: int, pread: Pread) -> LogChunk:
     for index, fd in enumerate(generations):
-        position = _position(fd, cursor)
+        position = _position(fd, cursor, pread)
         if position is not None:
             if position == os.fstat(fd).st_size and fd != generations[-1]:
                 fd = generations[index + 1]
@@ -168,28 +181,28 @@ def _resume(generations: list[int], cursor: str, size_bytes_max: int) -> LogChun
             break
     else:
         fd = generations[0]
-    chunk = _read(fd, position or 0, size_bytes_max)
+    chunk = _read(fd, position or 0, size_bytes_max, pread)
     return chunk._replace(more=chunk.more or fd != generations[-1], skipped=position is None)
 
 
-def _cursor(fd: int, offset: int) -> str:
+def _cursor(fd: int, offset: int, pread: Pread) -> str:
     start = max(0, offset - _CHECKED_BYTES)
-    return f"{os.fstat(fd).st_ino:x}-{offset:x}-{zlib.crc32(os.pread(fd, offset - start, start)):x}"
+    return f"{os.fstat(fd).st_ino:x}-{offset:x}-{zlib.crc32(pread(fd, offset - start, start)):x}"
 
 
-def _position(fd: int, cursor: str) -> int | None:
+def _position(fd: int, cursor: str, pread: Pread) -> int | None:
     """The cursor's offset, if it points into this file."""
     offset = int(cursor.split("-")[1], 16)
-    return offset if offset <= os.fstat(fd).st_size and _cursor(fd, offset) == cursor else None
+    return offset if offset <= os.fstat(fd).st_size and _cursor(fd, offset, pread) == cursor else None
 
 
-def _read(fd: int, offset: int, size_bytes_max: int) -> LogChunk:
+def _read(fd: int, offset: int, size_bytes_max: int, pread: Pread) -> LogChunk:
     """A chunk that the limit cuts short ends with a whole line, if it has one."""
-    data = os.pread(fd, size_bytes_max + 1, offset)
+    data = pread(fd, size_bytes_max + 1, offset)
     more = len(data) > size_bytes_max
     if more:
         data = data[: data.rfind(b"\n", 0, size_bytes_max) + 1 or size_bytes_max]
-    return LogChunk(data, offset, _cursor(fd, offset + len(data)), more)
+    return LogChunk(data, offset, _cursor(fd, offset + len(data), pread), more)
 
 
 def _tail_offset(fd: int, size: int, lines: int) -> int:

@@ -411,6 +411,8 @@ class ToolQuery(Message, tag=80):
     request: int
     what: str
     arguments: dict[str, Any] = {}
+    for_viewer: bool = False
+    """A node relays the query for a viewer."""
 
 
 class ToolReply(Message, tag=81):

@@ -4,7 +4,7 @@ Role: pure. The reactor asks `refusal_of` before any handler sees a message from
 that a viewer's link may take, and `gcs/viewer_reads.py` the records that it may read.
 
 Rule: whatever is not listed is refused. List a query only if it changes nothing, starts no program, and its answer has
-no token, no environment variable and no object's value.
+no token, no environment variable and no object's value, apart from what a mask hides.
 """
 
 from __future__ import annotations
@@ -19,17 +19,22 @@ from ftray.wire.tokens import VIEWER_REFUSAL
 _WAIT_FACTS = "wait_facts"
 """`waits.facts.FactsWanted`, which belongs to a higher layer."""
 
-QUERIES = frozenset(
+TEXT_QUERIES = frozenset(
+    kind.what
+    for kind in (
+        q.GetPending, q.GetTaskStream, q.GetTimeline, q.ListAttempts, q.ListRuntimeEnvs, q.ListTasks,
+        q.ReadArchivedLog, q.ReadJobLog, q.ReadLog,
+    )
+) | {_WAIT_FACTS}  # fmt: skip
+"""The queries whose answers have output, errors or other free text, which the node masks (`masking.py`)."""
+QUERIES = TEXT_QUERIES | {
     kind.what
     for kind in (
         GetHeadStatus, q.GetAutoscalerStatus, q.GetMemory, q.GetMetrics, q.GetNode, q.GetObjectCopies, q.GetPeers,
-        q.GetPending, q.GetProcessUsage, q.GetResources, q.GetStartTimes, q.GetStatus, q.GetStoreSizes,
-        q.GetTaskStream, q.GetTimeline, q.GetUtilization, q.ListActorStates, q.ListArchivedLogs, q.ListAttempts,
-        q.ListLogs, q.ListTasks, q.ReadArchivedLog, q.ReadArchivedSamples, q.ReadJobLog, q.ReadLog,
+        q.GetProcessUsage, q.GetResources, q.GetStartTimes, q.GetStatus, q.GetStoreSizes,
+        q.GetUtilization, q.ListActorStates, q.ListArchivedLogs, q.ListLogs, q.ReadArchivedSamples,
     )
-) | {_WAIT_FACTS}  # fmt: skip
-REDACTED_QUERIES = frozenset((q.ListRuntimeEnvs.what,))
-"""Their handlers show a viewer less. They are not relayed, since a relay uses the cluster's own token."""
+}  # fmt: skip
 
 
 def refusal_of(message: Message) -> ToolReply | None:
@@ -39,7 +44,7 @@ def refusal_of(message: Message) -> ToolReply | None:
             return None
         case ToolQuery(what=q.Relay.what, arguments={"what": str(relayed)}) if relayed in QUERIES:
             return None
-        case ToolQuery() if message.what in QUERIES or message.what in REDACTED_QUERIES:
+        case ToolQuery() if message.what in QUERIES:
             return None
         case ToolQuery():
             return ToolReply(message.request, VIEWER_REFUSAL)

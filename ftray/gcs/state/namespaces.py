@@ -87,9 +87,16 @@ DASHBOARDS = _declare(
 )
 HISTORY = _declare(
     "ftray.history",
-    key="stream, time, writer and sequence number",
-    value="`history.storage.Batch` or `history.costs.Account`",
+    key="stream, time, and a writer and sequence number or a hash",
+    value="`history.storage.Batch`, `history.costs.Account`, or a list of values of `env_vars`",
     lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+HIDDEN_VALUES = _declare(
+    "ftray.hidden-values",
+    key="`all`",
+    value="the list of the values of `env_vars` that nodes hide from viewers",
+    lifetime=Lifetime.NOT_STORED,
     restore=Restore.NEVER,
 )
 # With another cluster's keys, this one would launch machines on that cluster's account, and take over its machines.

@@ -89,6 +89,16 @@ class JobLogFiles:
                     return offset, file.read(min(segment.end - offset, READ_BYTES_MAX)), size
         return offset, b"", size
 
+    def read_span(self, name: str, size_bytes: int, offset: int) -> bytes:
+        """Reads across segments, up to the log's end. Bytes that this node lacks are NUL."""
+        span = bytearray()
+        while len(span) < size_bytes:
+            found, data, _ = self.read(name, offset + len(span))
+            if not data:
+                break
+            span += bytes(min(found - offset, size_bytes) - len(span)) + data
+        return bytes(span[:size_bytes])
+
     def delete(self, names: list[str]) -> None:
         for name in names:
             for segment in self._logs.pop(name, ()):

@@ -100,6 +100,8 @@ class JobLogQueries:
 
         def read() -> JobLogPiece:
             offset, data, size = self._files.read(query.arguments.name, query.arguments.offset)
+            if query.mask is not None:
+                data = query.mask.part(partial(self._files.read_span, query.arguments.name), len(data), offset)
             return {"offset": offset, "data": base64.b64encode(data).decode(), "size_bytes": size}
 
         self._run(query, read)

@@ -18,6 +18,7 @@ from ftray.session.log_folder import CHUNK_BYTES, list_files, read_chunk
 from ftray.wire.node_queries import ListLogs, ReadLog
 
 if TYPE_CHECKING:
+    from ftray.masking import Mask
     from ftray.wire.query_answers import LogChunk, LogFiles
 
 READERS_MAX = 2
@@ -33,16 +34,18 @@ class LogQueries:
         query.reply_from_thread(self._services, self._readers, partial(self._list, query.arguments.glob))
 
     def on_read(self, query: Query[ReadLog]) -> None:
-        query.reply_from_thread(self._services, self._readers, partial(self._read, query.arguments))
+        query.reply_from_thread(self._services, self._readers, partial(self._read, query.arguments, query.mask))
 
     def _list(self, glob: str) -> LogFiles:
         files = [row for row in list_files(self._directory) if fnmatchcase(row["file"], glob)]
         return {"directory": self._directory, "files": files}
 
-    def _read(self, asked: ReadLog) -> LogChunk | None:
+    def _read(self, asked: ReadLog, mask: Mask | None) -> LogChunk | None:
         size_bytes_max = CHUNK_BYTES if asked.size_bytes_max is None else asked.size_bytes_max
         try:
-            chunk = read_chunk(self._directory, asked.file, asked.lines, asked.offset, asked.cursor, size_bytes_max)
+            chunk = read_chunk(
+                self._directory, asked.file, asked.lines, asked.offset, asked.cursor, size_bytes_max, mask
+            )
         except FileNotFoundError:
             return None
         return {

@@ -29,10 +29,12 @@ CONNECT_TIMEOUT_S = 2.0
 class OutgoingQuery:
     """Handles the link to the other node. `done` gets the error, its code and the payload. Raises OSError."""
 
-    def __init__(self, reactor: Reactor, request: Relay, done: Callable[[str, str, bytes], None]) -> None:
+    def __init__(
+        self, reactor: Reactor, request: Relay, done: Callable[[str, str, bytes], None], for_viewer: bool = False
+    ) -> None:
         self._done: Callable[[str, str, bytes], None] | None = done
         self._link = reactor.connect(request.endpoint, ROLE_TOOL, self, self._on_open)
-        self._link.send(ToolQuery(1, request.relayed, request.arguments))
+        self._link.send(ToolQuery(1, request.relayed, request.arguments, for_viewer))
         self._timers = [
             reactor.call_later(_bounded(request.timeout_s) * 1000, partial(self._on_timeout, request.timeout_s)),
             reactor.call_later(
@@ -103,7 +105,7 @@ class QueryRelay:
             query.link.send(ToolReply(query.request, error, code), payload)
 
         try:
-            relayed = OutgoingQuery(self._reactor, request, done)
+            relayed = OutgoingQuery(self._reactor, request, done, query.link.is_viewer)
         except OSError as error:
             query.fail(f"cannot connect: {error}")
         else:

@@ -9,11 +9,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from ftray.exceptions import ProtocolError
+from ftray.masking import Mask
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.viewer_masks import ViewerMasks
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.queries import NodeQuery
 from ftray.wire.reactor import Link
@@ -28,12 +31,16 @@ class Query(Generic[Q_co]):
     """A query that has arrived, and the way to its sender."""
 
     # As a NamedTuple it would be shorter, but mypy would then accept any answer in `reply`.
-    def __init__(self, link: Link, request: int, arguments: Q_co) -> None:
+    def __init__(self, link: Link, request: int, arguments: Q_co, mask: Mask | None = None) -> None:
         self.link = link
         self.request = request
         self.arguments: Final = arguments
+        self.mask = mask
+        """Set if the answer has text, and goes to a viewer. The handler of a log applies it to what it reads."""
 
     def reply(self: Query[NodeQuery[A]], answer: A) -> None:
+        if self.mask is not None:
+            answer = self.mask.fields(answer)
         self.link.send(ToolReply(self.request), self.arguments.encode_answer(answer))
 
     def fail(self, error: str) -> None:
@@ -97,7 +104,8 @@ class Query(Generic[Q_co]):
 
 
 class QueryServer:
-    def __init__(self) -> None:
+    def __init__(self, masks: ViewerMasks) -> None:
+        self._masks = masks
         self._handlers: dict[str, tuple[type[NodeQuery[Any]], Callable[[Query[Any]], None]]] = {}
         self._deferred: list[Callable[[], None]] = []
         self.on_disconnected: Event[[Link]] = Event()
@@ -126,15 +134,28 @@ class QueryServer:
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a raylet does not accept {type(message).__name__} from a CLI client")
+        if (link.is_viewer or message.for_viewer) and _has_text(message.what):
+            answer = partial(self._answer, link, message)
+            self._masks.fetch(answer, lambda error: link.send(ToolReply(message.request, error)))
+        else:
+            self._answer(link, message, None)
+
+    def _answer(self, link: Link, message: ToolQuery, mask: Mask | None) -> None:
         try:
             self.register_deferred()
             if message.what not in self._handlers:
                 raise ValueError(f"unknown query {message.what!r}: use one of {', '.join(self._handlers)}")
             kind, handler = self._handlers[message.what]
-            query = Query(link, message.request, kind.parse(message.arguments))
+            query = Query(link, message.request, kind.parse(message.arguments), mask)
             (handler if kind.changes_node else query.later(handler))(query)
         except ValueError as error:
             link.send(ToolReply(message.request, str(error)))
 
     def on_closed(self, link: Link, reason: str) -> None:
         self.on_disconnected.emit(link)
+
+
+def _has_text(what: str) -> bool:
+    from ftray.wire.viewers import TEXT_QUERIES  # It imports the declarations of all queries.
+
+    return what in TEXT_QUERIES

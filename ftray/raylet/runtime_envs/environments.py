@@ -34,6 +34,7 @@ from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
 from ftray.hash_seed import SEED_VARIABLE, parse_seed
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.viewer_masks import ViewerMasks
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, run_installer
 from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
@@ -194,12 +195,19 @@ def _needs_plan(env: RuntimeEnv) -> bool:
 
 class Environments:
     def __init__(
-        self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str, job_folders: JobFolders
+        self,
+        reactor: Reactor,
+        services: Services,
+        gcs: GcsClient,
+        session_dir: str,
+        job_folders: JobFolders,
+        masks: ViewerMasks,
     ) -> None:
         self._job_folders = job_folders
         self._reactor = reactor
         self._services = services
         self._gcs = gcs
+        self._masks = masks
         self.by_key: dict[str, Environment] = {}
         self.root = os.path.join(session_dir, "environments")
         self._parts: OrderedDict[str, Part] = OrderedDict()
@@ -260,6 +268,7 @@ class Environments:
             if not re.fullmatch("([0-9a-f]{32})?", env.env_vars().get(FILES_OWNER_VARIABLE, "")):
                 raise ValueError(f"{FILES_OWNER_VARIABLE} is ftray's own: remove it from the runtime environment")
             environment = self.by_key[key] = Environment(key, env, job_id, self._own_hash_seed(env))
+            self._masks.report(expand(env.env_vars(), os.environ))
         self._by_text[text, job_id] = environment
         environment.timeouts_ms[text] = env.setup_timeout_s * 1000.0
         environment.timeout_ms = max(environment.timeouts_ms.values())

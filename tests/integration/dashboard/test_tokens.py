@@ -18,6 +18,7 @@ from support.processes import wait_until
 from support.submitted_jobs import client_of, connect, finished
 
 import ftray
+import ftray.util.state
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.kinds import KINDS
 from ftray.admin.locating import locate
@@ -30,14 +31,19 @@ from ftray.exceptions import AuthenticationError, FtrayError
 from ftray.gcs.state.namespaces import AUTOSCALER, REGISTRY
 from ftray.gcs.state.tables import Table
 from ftray.job_submission import JobSubmissionClient
+from ftray.wire.node_queries import ListArchivedLogs, ListTasks, ReadArchivedLog, Relay
 from ftray.wire.tokens import VIEWER_REFUSAL, Tokens
 from ftray.wire.tool_client import ToolClient, ToolError
-from ftray.wire.viewers import QUERIES, REDACTED_QUERIES
+from ftray.wire.viewers import QUERIES
 
 pytestmark = pytest.mark.heavy
 
 SECRET = "a-password-in-a-variable"
 ENVIRONMENT = {"env_vars": {"DATABASE": SECRET}}
+OF_THE_JOB = "a-key-that-only-a-job-has"
+OF_A_TASK = "a-key-that-only-a-task-has"
+IN_A_URL = "a-password-in-a-url"
+SECRETS = re.compile("|".join((SECRET, OF_THE_JOB, OF_A_TASK, IN_A_URL)))
 SCALING = ClusterSpec(
     name="tokens",
     node_types=(NodeType(name="extra", resources={"CPU": 1, "extra": 1}, max_nodes=1, object_store_bytes=80 << 20),),
@@ -48,6 +54,35 @@ SCALING = ClusterSpec(
 class Keeper:
     def echo(self, value):
         return value
+
+
+@ftray.remote(num_cpus=0, max_retries=0, runtime_env={"env_vars": {"KEY": OF_A_TASK}})
+def careless(crashes):
+    print(os.environ["KEY"], file=sys.stderr, flush=True)
+    if crashes:
+        os._exit(1)
+    raise ValueError(os.environ["KEY"])
+
+
+@ftray.remote(num_cpus=0, runtime_env=ENVIRONMENT)
+class Careless:
+    def __init__(self):
+        raise ValueError(os.environ["DATABASE"])
+
+
+def leak(jobs):
+    """Puts secrets into output, errors, metadata and a command line."""
+    job_id = jobs.submit_job(
+        entrypoint=f"env | grep KEY=; echo https://me:{IN_A_URL}@index; false",
+        submission_id="careless",
+        runtime_env={"env_vars": {"KEY": OF_THE_JOB}},
+        metadata={"client_id": OF_THE_JOB},
+    )
+    assert OF_THE_JOB in finished(jobs, job_id)[1]
+    for result in (careless.remote(False), careless.remote(True), Careless.remote().__ray_ready__.remote()):
+        with pytest.raises(FtrayError, match=SECRETS):
+            ftray.get(result)
+    wait_until(lambda: OF_A_TASK in str(ftray.util.state.list_tasks(detail=True)), 30)
 
 
 def command(cluster, token, *words):
@@ -67,6 +102,7 @@ def cluster():
         cluster.connect()
         jobs = client_of(cluster)
         finished(jobs, jobs.submit_job(entrypoint="echo hello", submission_id="job", runtime_env=ENVIRONMENT))
+        leak(jobs)
         keeper = Keeper.options(name="keeper").remote()
         kept = keeper.echo.remote(SECRET)
         ftray.get(kept)
@@ -94,7 +130,7 @@ class TestViewer:
                         name = "keeper" if kind.startswith("actor") else "job"
                         path = re.sub(r"{.*?}", name, route.path.replace("{kind}", kind))
                         reply = limited.request(method, path)
-                        assert SECRET not in reply.text, path
+                        assert not SECRETS.search(reply.text), path
                         assert cluster.token not in reply.text, path
                         if reply.status_code != 403:
                             assert VIEWER_REFUSAL not in reply.text, path
@@ -103,13 +139,28 @@ class TestViewer:
                                 served.add((method, route.path))
             for row in limited.get("/api/logs").json()["files"]:
                 log = limited.get("/api/logs/read", params=row).raise_for_status().text
-                assert SECRET not in log
+                assert not SECRETS.search(log), row
                 assert cluster.token not in log
             for path in ("/api/jobs/job", "/api/v0/jobs", "/api/v0/runtime_envs"):
                 assert SECRET in full.get(path).text
                 assert "DATABASE" in limited.get(path).text
         assert served == {each for each in viewers.ROUTES if each[0] != "HEAD"}
         assert {path for method, path in served if method != "GET"} == {"/api/logout"}
+
+    def test_output_is_masked_only_for_viewers(self, cluster, viewer):
+        with http(cluster, viewer.hex()) as limited, http(cluster, cluster.token) as full:
+            real, masked = (each.get("/api/jobs/careless/logs").json()["logs"] for each in (full, limited))
+        assert f"KEY={OF_THE_JOB}" in real
+        assert masked == SECRETS.sub(lambda match: "*" * len(match[0]), real).replace("me:", "***")
+
+    def test_a_relayed_answer_is_masked(self, cluster, viewer):
+        def relayed(token):
+            with ToolClient(cluster.endpoints[0], token) as tool:
+                return str(tool.ask(Relay.of(cluster.endpoints[0], ListTasks(limit=100), 30, 30)))
+
+        assert OF_A_TASK in relayed(bytes.fromhex(cluster.token))
+        assert "*" * len(OF_A_TASK) in relayed(viewer)
+        assert not SECRETS.search(relayed(viewer))
 
     def test_a_browser_session_has_the_rights_of_its_link(self, cluster):
         ticket = command(cluster, "", "dashboard", "--viewer")["login_url"].partition("#ticket=")[2]
@@ -128,8 +179,8 @@ class TestViewer:
                     answer = str(tool.query(what))
                 except ToolError as error:
                     answer = str(error)
-                assert (answer == VIEWER_REFUSAL) == (what not in QUERIES | REDACTED_QUERIES), what
-                assert SECRET not in answer, what
+                assert (answer == VIEWER_REFUSAL) == (what not in QUERIES), what
+                assert not SECRETS.search(answer), what
                 assert cluster.token not in answer, what
 
     def test_every_record_is_refused_or_shows_no_secret(self, cluster, viewer):
@@ -140,7 +191,7 @@ class TestViewer:
                     text = repr(connection.read_all(table, prefix=prefix))
                 except FtrayError as error:
                     text = str(error)
-                assert SECRET not in text
+                assert not SECRETS.search(text)
             assert b"options" not in connection.kv_get(AUTOSCALER, b"spec")
         with connect(cluster) as connection:
             assert SECRET in repr(connection.read_all(Table.KV))
@@ -151,7 +202,7 @@ class TestViewer:
     def test_commands_inspect(self, cluster, viewer, words):
         answer = command(cluster, viewer.hex(), *words.split())
         assert answer["ok"], answer
-        assert SECRET not in str(answer)
+        assert not SECRETS.search(str(answer))
         assert VIEWER_REFUSAL not in str(answer)
 
     @pytest.mark.parametrize(
@@ -225,3 +276,24 @@ def test_a_node_updates_its_token_file_and_a_rotation_waits_while_it_cannot(tmp_
                 assert command(cluster, "", "token", "rotate")["token"] == file.read_text() != cluster.token
             finally:
                 node.terminate()
+
+
+@pytest.mark.slow
+def test_a_head_masks_its_copy_of_a_dead_nodes_log():
+    with Cluster(heads=1, nodes=0, head_num_cpus=0) as cluster:
+        node = cluster.add_node(num_cpus=1)
+        cluster.connect()
+        with pytest.raises(ValueError, match=OF_A_TASK):
+            ftray.get(careless.options(num_cpus=1).remote(False))
+
+        def copies(token):
+            with ToolClient(cluster.endpoints[0], token) as tool:
+                files = tool.ask(ListArchivedLogs([node.node_id]))
+                return b"".join(tool.ask(ReadArchivedLog(node.node_id, each.name))[1].data for each in files).decode()
+
+        token = bytes.fromhex(cluster.token)
+        wait_until(lambda: OF_A_TASK in copies(token), 30)
+        cluster.remove_node(node, allow_graceful=False)
+        masked = copies(Tokens(token).of_viewers().new)
+        assert "*" * len(OF_A_TASK) in masked
+        assert OF_A_TASK not in masked

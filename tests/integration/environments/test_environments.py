@@ -130,7 +130,7 @@ def test_a_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ca
         value, names, text, cwd = ftray.get(task.remote(look))
         assert (value, text) == (1, "hello")
         assert [name for name in names if name != "__pycache__"] == ["data", "project_module.py"]
-        assert "service.sock (a socket)" in caplog.text
+        assert "service.sock (sockets, pipes or devices)" in caplog.text
         assert not cwd.startswith(str(tmp_path))
         # A change is another package; the same content is the same, wherever it comes from.
         again = with_env(working_dir=Path("project"), excludes=["*.key"])
@@ -412,7 +412,7 @@ def test_the_environment_of_a_job(tmp_path: Path) -> None:
             ({{"working_dir": "/nowhere"}}, ValueError), ({{"env_vars": {{"A": 1}}}}, TypeError),
             ({{"conda": "x"}}, RuntimeEnvSetupError), ({{"working_dr": "."}}, TypeError),
             ({{"py_modules": [{str(tmp_path / "gone")!r}]}}, ValueError),
-            ({{"working_dir": {str(tmp_path / "bad")!r}}}, RuntimeEnvSetupError),
+            ({{"working_dir": {str(tmp_path / "bad")!r}, "excludes": ["!memory"]}}, RuntimeEnvSetupError),
         ]:
             if "working_dir" in env and "bad" in env["working_dir"]:  # can be seen only with a cluster
                 os.makedirs(env["working_dir"])

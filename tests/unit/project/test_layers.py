@@ -97,13 +97,14 @@ SYSTEM = "ftray.system"
 PORTABILITY = "ftray.portability"
 CLIENT_TRANSPORT = "ftray.client.transport"
 ATOMIC_FILES = "ftray.atomic_files"
+MASKING = "ftray.masking"
 PRIVATE_FILES = "ftray.private_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
     "ftray.durable.log", "ftray.memory.heap_estimates", "ftray.projects", PORTABILITY, "ftray.import_lock",
-    PRIVATE_FILES,
+    PRIVATE_FILES, MASKING,
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -182,6 +183,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.hash_seed", "ftray.requirements"),
     PORTABILITY: ("ftray.exceptions",),
     SYSTEM: (PORTABILITY,),
+    MASKING: ("ftray.requirements", "ftray.runtime_env"),
     PRIVATE_FILES: (SYSTEM,),
     ATOMIC_FILES: (SYSTEM, PORTABILITY, PRIVATE_FILES),
     "ftray.user_input": (),
@@ -221,7 +223,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.placement",
         "ftray.wire.domains",
     ),
-    "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire", "ftray.runtime_env"),
+    "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire", "ftray.runtime_env", MASKING, "ftray.history"),
     "ftray.succession.logic": (
         *LEAVES,
         "ftray.ownership",

@@ -113,7 +113,7 @@ def test_a_viewer_sends_only_listed_messages():
         viewers.refusal_of(GcsHello(b"client", node_id=b"node"))
 
 
-@pytest.mark.parametrize("relayed", ["stop", "relay", "runtime_envs", "added later", ["status"], None])
+@pytest.mark.parametrize("relayed", ["stop", "relay", "added later", ["status"], None])
 def test_a_relay_gives_a_viewer_no_more_rights(relayed):
     assert viewers.refusal_of(ToolQuery(1, "relay", {"what": FactsWanted.what})) is None
     assert viewers.refusal_of(ToolQuery(1, "relay", {"what": relayed})).error
