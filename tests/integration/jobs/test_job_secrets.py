@@ -68,3 +68,31 @@ def test_job_gets_neither_secret_files_nor_the_token_and_still_reaches_its_clust
     assert job.stderr.count(": .env (secrets)") == 1
     assert job.stdout.count("kept-variable") >= 2
     assert TOKEN not in job.stdout
+
+
+ALLOCATION = """
+import os, sys
+from ftray.slurm.agent import Plan
+from ftray.slurm.cluster import AllocationCluster
+
+plan = Plan(heads=["n1"], options={"n1": ["--num-cpus=1", "--include-dashboard=False"]}, interface="lo")
+srun = ["env", "SLURMD_NODENAME=n1"]
+sys.exit(AllocationCluster(plan, os.environ, print).run([srun], [sys.executable, "-c", sys.argv[1]], 30, None))
+"""
+IN_ALLOCATION = """
+import os, ftray
+
+def look():
+    return str(os.environ) + open("/proc/self/environ").read()
+
+ftray.init()
+token = open(os.environ["FTRAY_TOKEN_FILE"]).read()
+assert len(token) == 64 and token not in look() + ftray.get(ftray.remote(look).remote())
+"""
+
+
+@pytest.mark.parametrize("machine", ["n1", "login"])
+def test_program_in_a_slurm_allocation_joins_without_the_token_in_its_environment(machine: str) -> None:
+    command = [sys.executable, "-c", ALLOCATION, IN_ALLOCATION]
+    done = subprocess.run(command, env={**os.environ, "SLURMD_NODENAME": machine}, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -8,10 +8,12 @@ import socket
 import subprocess
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from ftray.api.startup.file_selection import Patterns, select_files
 from ftray.exceptions import RuntimeEnvSetupError
+from ftray.wire.tokens import Tokens
 
 BODY = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj\n"
 TOKEN = "0123456789abcdef" * 4
@@ -196,7 +198,7 @@ SECRETS = {
     "old": key("RSA ", "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n").replace("\n", "\r\n"),
     "account.json": json.dumps({"private_key": key()}),
     "token": TOKEN + "\n",
-    "tokens.1": "{}",
+    "tokens.1": msgspec.json.encode(Tokens(bytes.fromhex(TOKEN))).decode(),
     "ftray.conf": f"FTRAY_TOKEN={TOKEN}\n",
 }
 HARMLESS = {
@@ -206,7 +208,7 @@ HARMLESS = {
     "self_test.py": f"KEY = '''{key()}'''",
     "library.so": "\0" + key(),
     "data.sha256": TOKEN,
-    "tokenizer.json": "{}",
+    "data/tokens.1": '["the", "words"]',
 }
 
 
