@@ -188,7 +188,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     job_files_bytes_max: int = 10 << 30
     """The size of the files that one `ftray job fetch` gets."""
     job_files_keep_ms: int = 86_400_000
-    """How long a node keeps the files that a finished job has written into its working directory."""
+    """How long the files that a job has written into its working directory are kept after its end."""
     spill_threshold_percent: float = 80.0
     """Above this share of the object store, unpinned objects are written to disk in advance."""
     spill_bytes_max: int = 0

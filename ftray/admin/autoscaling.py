@@ -15,9 +15,10 @@ from ftray.autoscaler.records import LAUNCH_PREFIX, SPEC_KEY, StoredSpec, check_
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.autoscaler.status import Status
 from ftray.exceptions import FtrayError
-from ftray.gcs.state.namespaces import AUTOSCALER
-from ftray.gcs.state.tables import Table, kv_key
-from ftray.wire.node_queries import GetAutoscalerStatus
+from ftray.gcs.state.namespaces import AUTOSCALER, JOB_FILES
+from ftray.gcs.state.tables import NodeRecord, NodeState, Table, kv_key
+from ftray.wire.node_queries import GetAutoscalerStatus, StartDrain
+from ftray.wire.placement import LAUNCH_LABEL
 
 QUERY_TIMEOUT_S = 3.0
 START_WAIT_S = 3.0
@@ -56,6 +57,25 @@ def read_status(connection: ClusterConnection, timeout_s: float = QUERY_TIMEOUT_
         error = reply.error
     unknown = Status(name=spec.name, provider=spec.provider, state="unknown", error=error, max_nodes=spec.max_nodes)
     return dict(msgspec.to_builtins(unknown))
+
+
+def drain_machines_with_files(connection: ClusterConnection, timeout_s: float) -> list[str]:
+    """Drains the launched nodes on which jobs may have written files, which would be lost with their machines.
+
+    Returns the ids of those that still run at the timeout. Their drains continue.
+    """
+    origins = {key.partition(b"/")[2].decode() for key in connection.kv_scan(JOB_FILES)}
+
+    def waiting() -> list[NodeRecord]:
+        nodes = (each for each in connection.read_all(Table.NODES).values() if each.state is NodeState.ALIVE)
+        return [each for each in nodes if LAUNCH_LABEL in each.labels and each.node_id.hex() in origins]
+
+    query = StartDrain(0.0, "the cluster is being shut down")
+    connection.ask([(each.endpoint, query) for each in waiting()], QUERY_TIMEOUT_S)
+    deadline = system.monotonic() + timeout_s
+    while (nodes := waiting()) and system.monotonic() < deadline:
+        system.sleep(POLL_S)
+    return [each.node_id.hex() for each in nodes]
 
 
 def remove_machines(connection: ClusterConnection, timeout_s: float = 120.0) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from ftray.admin.actions import announce_stop
-from ftray.admin.autoscaling import read_spec, remove_machines
+from ftray.admin.autoscaling import drain_machines_with_files, read_spec, remove_machines
 from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ProviderError
@@ -32,6 +32,8 @@ from ftray.cli.up_record import Record
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.session.addresses import AUTO
 from ftray.session.folders import clean_ended_sessions, default_root
+from ftray.session.job_folder_store import kept_folders
+from ftray.session.scratch import job_files_root
 from ftray.ssh.record import recorded_names
 from ftray.wire.text import visible
 
@@ -76,8 +78,9 @@ def command(
 ) -> dict[str, Any]:
     """Remove every machine that the autoscaler launched, and stop the heads that `ftray up` started.
 
-    Running work is lost. Heads and nodes that were started in another way keep running, without an autoscaler. It also
-    works when the heads are dead. CLUSTER_FILE is needed only if this machine has several clusters.
+    Running work is lost. The files that jobs have written are first moved to a head's machine. Heads and nodes that
+    were started in another way keep running, without an autoscaler. It also works when the heads are dead.
+    CLUSTER_FILE is needed only if this machine has several clusters.
 
     A cluster on SSH hosts always needs its file or its name. Its nodes are stopped, and their software and the heads'
     state are deleted.
@@ -182,6 +185,15 @@ def _recorded_at(root: str, address: str) -> Record | None:
     return None
 
 
+def _save_job_files(connection: ClusterConnection, timeout_s: float) -> None:
+    if nodes := drain_machines_with_files(connection, timeout_s):
+        raise Failure(
+            f"the cluster still runs, because node {nodes[0][:12]} may have the only copy of files that jobs have "
+            f"written, and has not handed them over within {timeout_s:g} s",
+            "`ftray drain` on that node shows why; run `ftray down` again once it has finished, or delete those jobs",
+        )
+
+
 def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
     removed = 0
     by_heads = False
@@ -191,6 +203,7 @@ def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
             with ClusterConnection(record.cluster_address(), HEADS_TIMEOUT_S) as connection:
                 if connection.cluster_id().hex() == record.cluster_id:  # Another cluster may have the address now.
                     record.spec = read_spec(connection) or record.spec
+                    _save_job_files(connection, timeout_s)
                     if record.owns_heads:
                         announce_stop(connection)
                     removed = remove_machines(connection, timeout_s)
@@ -215,5 +228,8 @@ def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
     own = up_record.load(root, record.spec.name)
     if own is not None and own.cluster_id == record.cluster_id:
         up_record.remove(root, record)
+    files_root = job_files_root(root)
+    if any(label.cluster_id == record.cluster_id for _, label in kept_folders(files_root)):
+        warnings.append(f"the files that jobs have written stay in {files_root} until they expire")
     answer = {"name": record.spec.name, "found": True, "machines_removed": removed}
     return {**answer, "stopped": stopped, "backup": backup["file"], "warnings": warnings + backup["warnings"]}

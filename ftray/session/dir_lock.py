@@ -141,7 +141,7 @@ def _close(fds: list[int]) -> None:
 
 def heartbeat() -> None:
     """The heartbeat: touches all held folders. Due every `HEARTBEAT_PERIOD_S`."""
-    for fds in _held.values():
+    for fds in list(_held.values()):  # A thread may add a folder meanwhile.
         for fd in fds:
             try:
                 os.utime(fd)

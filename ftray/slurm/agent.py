@@ -51,7 +51,7 @@ class Plan(msgspec.Struct, kw_only=True, frozen=True):
 
 class Report(msgspec.Struct, frozen=True):
     node: str
-    event: Literal["listening", "ready", "signalled", "ended"]
+    event: Literal["listening", "ready", "signalled", "saving", "ended"]
     text: str = ""
     """The detail of the event: the head's address, the session root, the signal's number, or the cause of a failure."""
 
@@ -114,6 +114,8 @@ def _serve(name: str, orders: BinaryIO, cleanup: contextlib.ExitStack) -> str:
     signal.signal(signal.SIGTERM, lambda signum, frame: _report(Report(name, "signalled", str(signum))))
     if plan.log_dir:
         cleanup.callback(node.save_logs, os.path.join(plan.log_dir, name))
+    files_dir = os.path.abspath(f"ftray-files-{os.environ['SLURM_JOB_ID']}")
+    cleanup.callback(node.move_job_files, files_dir, lambda: _report(Report(name, "saving")))
     cleanup.callback(node.stop)
 
     def watch_node() -> None:

@@ -69,6 +69,8 @@ class AllocationCluster:
         """Agents' reports, the numbers of signals, and processes that have exited."""
         self._steps: dict[subprocess.Popen[bytes], queue.SimpleQueue[bytes | None]] = {}
         """Each srun, with the lines for its stdin."""
+        self._is_saving = False
+        """Whether an agent moves jobs' files to the shared disk, which may take any time."""
 
     def run(self, sruns: Sequence[Sequence[str]], program: Sequence[str], timeout_s: float, stdout: int | None) -> int:
         """Returns the program's exit code, or 128 plus the signal that ended it. Raises FtrayError."""
@@ -113,9 +115,14 @@ class AllocationCluster:
         assert step.stdout is not None
         for line in step.stdout:
             try:
-                self._events.put(msgspec.json.decode(line.partition(REPORT_PREFIX)[2], type=Report))
+                report = msgspec.json.decode(line.partition(REPORT_PREFIX)[2], type=Report)
             except msgspec.DecodeError:  # Such as the output of a site's task prolog.
                 sys.stderr.write(line.decode(errors="replace"))
+                continue
+            if report.event == "saving":
+                self._is_saving = True
+            else:
+                self._events.put(report)
         step.wait()
         self._events.put(step)
 
@@ -194,6 +201,10 @@ class AllocationCluster:
             try:
                 step.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
+                if self._is_saving:
+                    self._say("waiting until the files that jobs have written are moved")
+                    step.wait()
+                    continue
                 self._say("a node does not stop: asking Slurm to kill it")
                 step.terminate()
                 with contextlib.suppress(subprocess.TimeoutExpired):

@@ -150,6 +150,7 @@ def _run(notice_s: float, log_dir: str, arguments: list[str]) -> int:
                 return node.process.wait()
         finally:
             node.stop()
+            node.move_job_files(os.path.join(log_dir, f"ftray-files-{job}"))
             if node.process.returncode:
                 node.save_logs(os.path.join(log_dir, f"ftray-{job}"))
 

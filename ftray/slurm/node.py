@@ -10,14 +10,17 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from ftray.session import folders, scratch
+from ftray.session.job_folder_store import JobFolderStore, kept_folders
 from ftray.session.launcher import python_command
 from ftray.session.signals import tied
 from ftray.session.spec import OUTLASTS_SIGTERM_VARIABLE
@@ -43,7 +46,8 @@ def session_root(parent: str | None) -> Iterator[str]:
     try:
         yield root
     finally:
-        folders.remove_tree(root)
+        if not kept_folders(scratch.job_files_root(root)):  # Otherwise `Node.move_job_files` has named them.
+            folders.remove_tree(root)
 
 
 class Node:
@@ -52,6 +56,7 @@ class Node:
     def __init__(self, arguments: Sequence[str], root: str, outlasts_sigterm: bool = False) -> None:
         """Starts the node. `arguments` are the arguments of `ftray`, with `start` and `--block`."""
         self.root = root
+        self._cluster_id = ""
         tie = tied(signal.SIGINT)
 
         def prepare() -> None:
@@ -79,6 +84,7 @@ class Node:
             raise SlurmError(f"the node exited with code {self.process.wait()} before it was ready") from None
         if not answer["ok"]:
             raise SlurmError(one_line("; ".join(filter(None, (answer["error"], answer["remedy"])))))
+        self._cluster_id = answer["cluster_id"]
         return answer
 
     def stop(self) -> None:
@@ -91,6 +97,22 @@ class Node:
             self.process.wait()
         for session in folders.folders(self.root):
             folders.clean_session(session)  # A killed node may have spilled objects elsewhere.
+
+    def move_job_files(self, destination: str, on_begin: Callable[[], None] = lambda: None) -> None:
+        """Saves what jobs have written on the stopped node. The machine's disk is out of reach after the Slurm job."""
+        root = scratch.job_files_root(self.root)
+        if not (self._cluster_id and os.path.isdir(root)):
+            return
+        with contextlib.suppress(OSError):
+            JobFolderStore(root, "").sweep("", time.time())  # A killed node has not put its folders away.
+        for path in [path for path, label in kept_folders(root) if label.cluster_id == self._cluster_id]:
+            on_begin()
+            try:
+                os.makedirs(destination, 0o700, exist_ok=True)
+                outcome = f"were moved to {shutil.move(path, destination)}"
+            except OSError as error:
+                outcome = f"remain in {path}, since they cannot be moved: {error}"
+            print(f"ftray: the files that a job has written on {socket.gethostname()} {outcome}", file=sys.stderr)
 
     def save_logs(self, destination: str) -> None:
         for session in folders.folders(self.root):

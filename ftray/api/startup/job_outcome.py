@@ -79,8 +79,7 @@ def log_kept_files(runtime: Runtime, kept: Sequence[FilesKept]) -> None:
     """Says where the files are that tasks and actors have written into their copies of uploaded folders."""
     if not kept:
         return
-    host = system.hostname()
-    places = [each.path if each.host == host else f"{each.host}:{each.path}" for each in kept[:PLACES_SHOWN]]
+    places = [f"{each.path} on {each.host}" for each in kept[:PLACES_SHOWN]]
     if len(kept) > PLACES_SHOWN:
         places.append(f"folders on {len(kept) - PLACES_SHOWN} more nodes")
     log.warning(

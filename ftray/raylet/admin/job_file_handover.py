@@ -20,9 +20,9 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.drain.draining import DrainProgress
-from ftray.raylet.runtime_envs import copies
 from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
 from ftray.scheduling import draining as d
+from ftray.session import job_copies
 from ftray.wire.paths import encode_path
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Reactor
@@ -114,8 +114,8 @@ class FileHandover:
     async def _hand_over(self, folder: JobFolder) -> None:
         """Raises OSError and ValueError."""
 
-        async def written() -> list[copies.Written]:
-            return await self._services.in_thread_when_possible(sorted, copies.written_files(folder.path))
+        async def written() -> list[job_copies.Written]:
+            return await self._services.in_thread_when_possible(sorted, job_copies.written_files(folder.path))
 
         if files := await written():
             await self._send_to_any(folder, files)
@@ -123,7 +123,7 @@ class FileHandover:
                 return
         folder.handed_over = files
 
-    async def _send_to_any(self, folder: JobFolder, files: list[copies.Written]) -> None:
+    async def _send_to_any(self, folder: JobFolder, files: list[job_copies.Written]) -> None:
         heads = self._gcs.heads or self._gcs.endpoints
         nodes = [peer for node_id, peer in self._peers.alive.items() if self._stays(node_id)]
         refusals = []
@@ -135,7 +135,7 @@ class FileHandover:
                 refusals.append(f"node {peer.node_id.hex()[:12]} did not take them: {error}")
         raise ConnectionError(refusals[0] if refusals else "no other node stays")
 
-    async def _send(self, address: str, folder: JobFolder, files: list[copies.Written]) -> None:
+    async def _send(self, address: str, folder: JobFolder, files: list[job_copies.Written]) -> None:
         from ftray.raylet.admin.query_relay import ask_node  # A session of one node needs neither.
         from ftray.wire.node_queries import TakeJobFiles
 
@@ -156,16 +156,16 @@ class FileHandover:
         await ask([], is_last=True)
 
 
-def _batches(folder: str, files: list[copies.Written]) -> Iterator[list[Piece]]:
+def _batches(folder: str, files: list[job_copies.Written]) -> Iterator[list[Piece]]:
     """Reads the files up to their listed sizes, so that a growing one ends too. Raises OSError and ValueError."""
     batch: list[Piece] = []
     batch_bytes = 0
     for copy, path, (size_bytes, _, _) in files:
-        for offset in range(0, size_bytes or 1, copies.PIECE_BYTES):
-            data = copies.read_piece(os.path.join(folder, copy), path, offset)[0]
+        for offset in range(0, size_bytes or 1, job_copies.PIECE_BYTES):
+            data = job_copies.read_piece(os.path.join(folder, copy), path, offset)[0]
             batch.append((copy, encode_path(path), offset, data))
             batch_bytes += len(data)
-            if batch_bytes >= copies.PIECE_BYTES or len(batch) >= BATCH_FILES_MAX:
+            if batch_bytes >= job_copies.PIECE_BYTES or len(batch) >= BATCH_FILES_MAX:
                 yield batch
                 batch = []
                 batch_bytes = 0

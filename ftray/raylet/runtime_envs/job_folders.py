@@ -1,7 +1,7 @@
 """Keeps a folder for each job with its own copies of uploaded files, and serves what the job has written there.
 
-Role: shell, under the reactor's lock; `job_folder_store.py` and `copies.py` do the work in threads. A folder's *owner*
-is the supervisor of a submitted job, so that the entrypoint and its tasks share it, or else the job itself. Its
+Role: shell, under the reactor's lock; `session/job_folder_store.py` does the work in threads. A folder's *owner* is
+the supervisor of a submitted job, so that the entrypoint and its tasks share it, or else the job itself. Its
 *origin* is the node on which the job has used it. A node also has the folders that draining nodes have sent it, and
 those that it has adopted from dead nodes of its machine.
 
@@ -33,8 +33,8 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.raylet.runtime_envs import copies
-from ftray.raylet.runtime_envs.job_folder_store import JobFolderStore, Label
+from ftray.session import job_copies
+from ftray.session.job_folder_store import JobFolderStore, Label
 from ftray.wire.paths import encode_path
 from ftray.wire.placement import DRIVER_NODE_LABEL
 from ftray.wire.reactor import Reactor
@@ -67,7 +67,7 @@ class JobFolder:
         self.copies: set[str] = set()
         self.turn = trio.StrictFIFOLock()
         """Held while a thread uses `path`."""
-        self.handed_over: list[copies.Written] | None = None
+        self.handed_over: list[job_copies.Written] | None = None
         """The files that another node has taken."""
 
     @property
@@ -134,7 +134,7 @@ class JobFolders:
                     await self._open(folder, os.path.basename(sources[-1]))
                 for source in sources:
                     if (name := os.path.basename(source)) not in folder.copies and folder.users:
-                        await self._in_thread(copies.make_copy, source, os.path.join(folder.path, name))
+                        await self._in_thread(job_copies.make_copy, source, os.path.join(folder.path, name))
                         folder.copies.add(name)
             except OSError as problem:
                 error = f"the job's copy of its files could not be made: {problem!s:.500}"
@@ -177,7 +177,7 @@ class JobFolders:
             place = ""
             with contextlib.suppress(OSError):
                 async with folder.turn:
-                    first = await self._in_thread(next, copies.written_files(folder.path), None)
+                    first = await self._in_thread(next, job_copies.written_files(folder.path), None)
                 if first is not None:
                     place = os.path.join(self.place_of(folder), first[0] if len(folder.copies) == 1 else "")
             with self._services.locked():
@@ -230,7 +230,7 @@ class JobFolders:
         """Before the node leaves: no reader must miss a folder of a running job that has written nothing."""
         for folder in [each for each in self.by_key.values() if each.is_open or not each.path]:
             with contextlib.suppress(OSError):
-                if not folder.is_lost and not await self._in_thread(copies.has_written_files, folder.path):
+                if not folder.is_lost and not await self._in_thread(job_copies.has_written_files, folder.path):
                     self._report_empty(folder)
 
     async def _remove(self, folder: JobFolder) -> bool:
@@ -252,7 +252,7 @@ class JobFolders:
         """Call it when the workers have ended."""
         for folder in self.by_key.values():
             with contextlib.suppress(OSError):
-                if folder.handed_over and folder.handed_over == sorted(copies.written_files(folder.path)):
+                if folder.handed_over and folder.handed_over == sorted(job_copies.written_files(folder.path)):
                     self._store.remove(folder.path)
                     if folder.is_open:
                         os.unlink(self._store.kept_path(folder.label))
@@ -341,7 +341,7 @@ class JobFolders:
         prefixes = tuple(f"{path}/" for path in asked.paths) or ("",)
 
         def files_in(path: str) -> list[tuple[str, str, int]]:
-            wanted = (each for each in copies.written_files(path) if f"{each[1]}/".startswith(prefixes))
+            wanted = (each for each in job_copies.written_files(path) if f"{each[1]}/".startswith(prefixes))
             files = [(copy, encode_path(name), x[0]) for copy, name, x in itertools.islice(wanted, FILES_MAX + 1)]
             if len(files) > FILES_MAX:
                 raise ValueError(f"it has more than {FILES_MAX:,} files: name some of their folders at a time")
@@ -370,7 +370,7 @@ class JobFolders:
             raise ValueError("this node has no such folder of the job")
 
         def read() -> tuple[bytes, int, int]:
-            return copies.read_piece(os.path.join(folder.path, asked.copy), asked.path, asked.offset)
+            return job_copies.read_piece(os.path.join(folder.path, asked.copy), asked.path, asked.offset)
 
         query.reply_from_thread(self._services, folder.turn, read)
 

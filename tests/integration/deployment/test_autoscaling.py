@@ -23,6 +23,7 @@ from ftray.autoscaler.provider import Machine
 from ftray.cluster_utils import Cluster
 from ftray.session import scratch
 from ftray.session.folders import find_sessions
+from ftray.session.job_folder_store import kept_folders
 
 pytestmark = pytest.mark.heavy
 
@@ -107,6 +108,23 @@ def test_up_starts_and_updates_a_cluster_and_down_removes_it(shell: Shell, tmp_p
     assert (down["machines_removed"], [row["pid"] for row in down["stopped"]]) == (1, [first["heads"][0]["pid"]])
     assert_nothing_runs(shell)
     assert shell.ask("down", write(tmp_path))["found"] is False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_idle", [True, False], ids=["scale-down", "down"])
+def test_a_job_s_files_reach_the_head_before_their_machine_ends(shell: Shell, tmp_path: Path, is_idle: bool) -> None:
+    text = FILE.format(heads=1, nodes=1).replace("min_nodes = 1", "")
+    (tmp_path / "cluster.toml").write_text(f"idle_timeout_s = {1 if is_idle else 600}\n{text}")
+    cluster_id = shell.ask("up", str(tmp_path / "cluster.toml"), "-y")["cluster_id"]
+    (head,) = find_sessions(shell.root)
+    with ftray.init(address=head["session_dir"], runtime_env={"working_dir": str(tmp_path)}):
+        ftray.get(ftray.remote(lambda: Path("model").write_text("trained")).remote())
+    if is_idle:
+        wait_for_nodes(shell, 0)
+    assert "the files that jobs have written stay in" in " ".join(shell.ask("down", "-y")["warnings"])
+    [(path, label)] = [x for x in kept_folders(scratch.job_files_root(shell.root)) if x[1].cluster_id == cluster_id]
+    assert label.node_id == head["node_id"] != label.origin
+    assert [each.read_text() for each in Path(path).glob("*/model")] == ["trained"]
 
 
 @pytest.mark.slow

@@ -313,6 +313,6 @@ def test_a_program_says_where_its_tasks_have_written(upload: Path, text: str) ->
         done = subprocess.run(command, cwd=upload, env=environ, capture_output=True, text=True, check=True)
         if text:
             (line,) = done.stderr.splitlines()
-            assert contents(Path(line.partition("kept for 24 h in ")[2])) == {"model.txt": text.encode()}
+            assert contents(Path(re.findall(r"kept for 24 h in (\S+)", line)[0])) == {"model.txt": text.encode()}
         else:
             assert done.stderr == "" and os.listdir(job_files_root(root)) == []

@@ -56,8 +56,8 @@ NOT_SIMULATED = {
         "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
         "raylet/runtime_envs/pip_settings.py", "raylet/runtime_envs/requirement_files.py",
         "raylet/workers/other_python.py", "raylet/workers/other_python_start.py", "api/startup/project_packing.py",
-        "raylet/runtime_envs/plans.py", "raylet/runtime_envs/copies.py", "raylet/runtime_envs/job_folders.py",
-        "raylet/runtime_envs/job_folder_store.py",
+        "raylet/runtime_envs/plans.py", "session/job_copies.py", "raylet/runtime_envs/job_folders.py",
+        "session/job_folder_store.py",
         "api/startup/file_selection.py", "api/startup/git_ignores.py",
     ),
     "the evidence of checkpoints, which is about real files and a real interpreter": (

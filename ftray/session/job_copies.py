@@ -41,6 +41,7 @@ def make_copy(source: str, copy: str) -> None:
 
     baseline = _read_baseline(copy)
     part = f"{copy}.part"
+    copied = []
 
     def copy_file(original: str, path: str) -> None:
         name = path[len(part) + 1 :]
@@ -50,12 +51,14 @@ def make_copy(source: str, copy: str) -> None:
         status = os.stat(path)
         os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns - _BACKDATE_NS))
         baseline[os.fsencode(name)] = _stamp(os.stat(path))
+        copied.append(name)
 
     try:
         shutil.copytree(source, part, copy_function=copy_file, dirs_exist_ok=True)
         _write_baseline(copy, baseline)
         if os.path.lexists(copy):
-            shutil.copytree(part, copy, copy_function=os.rename, dirs_exist_ok=True)
+            for name in copied:
+                os.renames(os.path.join(part, name), os.path.join(copy, name))
         else:
             os.rename(part, copy)
     finally:

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ftray.raylet.runtime_envs import copies
-from ftray.raylet.runtime_envs.job_folder_store import LABEL, JobFolderStore, Label, kept_folders
-from ftray.session import dir_lock
+from ftray.session import dir_lock, folders, scratch, job_copies
+from ftray.session.job_folder_store import LABEL, JobFolderStore, Label, kept_folders
 
 DAY_S = 86_400
 COPY = "c0"
@@ -26,7 +25,7 @@ def root(tmp_path: Path) -> Path:
 def work_in(store: JobFolderStore, label: Label) -> Path:
     path = store.working_path("a")
     store.open(path, label)
-    copies.make_copy(str(Path(store.root).with_name("package")), os.path.join(path, COPY))
+    job_copies.make_copy(str(Path(store.root).with_name("package")), os.path.join(path, COPY))
     return Path(path, COPY)
 
 
@@ -56,7 +55,7 @@ def test_a_folder_that_is_used_again_is_as_the_job_left_it(root: Path) -> None:
     assert texts(root) == {"data/log": "changed", "model": "new"}
     work_in(store, label)
     assert texts(root) == {"data/log": "changed", "model": "new", "main.py": "uploaded"}
-    assert sorted(path for _, path, _ in copies.written_files(str(copy.parent))) == ["data/log", "model"]
+    assert sorted(path for _, path, _ in job_copies.written_files(str(copy.parent))) == ["data/log", "model"]
     store.close(0)
 
 
@@ -97,6 +96,12 @@ def test_a_folder_with_a_damaged_label_is_kept(root: Path) -> None:
     JobFolderStore(str(root), "02").sweep("ours", 0)
     ((path, label),) = kept_folders(str(root))
     assert Path(path, COPY, "model").exists() and label.expires_s == DAY_S and len(os.listdir(root)) == 1
+
+
+def test_the_default_root_is_not_emptied_by_a_reboot(tmp_path: Path) -> None:
+    assert scratch.job_files_root(str(tmp_path)) == str(tmp_path / "job-files")
+    if os.access("/var/tmp", os.W_OK):
+        assert scratch.job_files_root(folders.default_root()) == f"/var/tmp/ftray-{os.getuid()}/job-files"
 
 
 def test_the_time_counts_from_the_job_s_end() -> None:

@@ -1,10 +1,10 @@
 """Stores jobs' folders on a machine, where they outlive the nodes that made them.
 
-Role: shell; every method blocks. All nodes of a user on a machine share one root (`session/scratch.py`):
+Role: shell; every method blocks. All nodes of a user on a machine share one root (`scratch.py`):
 
 | path | content |
 | --- | --- |
-| `node_NODE/` | locked while that node lives (`session/dir_lock.py`) |
+| `node_NODE/` | locked while that node lives (`dir_lock.py`) |
 | `node_NODE/run-*/` | a folder in which a job works |
 | `node_NODE/incoming-*/` | a folder that a draining node is sending |
 | `job_OWNER_ORIGIN/` | the written files of a folder that is not in use, or else a link to the folder |
@@ -16,7 +16,6 @@ of the same cluster adopts the folder. Any other node only removes it once it ha
 from __future__ import annotations
 
 import contextlib
-import glob
 import logging
 import os
 import threading
@@ -26,8 +25,7 @@ import msgspec
 
 from ftray.atomic_files import replacing, unique_beside, write_all
 from ftray.config import Config
-from ftray.raylet.runtime_envs import copies
-from ftray.session import dir_lock
+from ftray.session import dir_lock, job_copies
 from ftray.session.dir_lock import State
 from ftray.session.folders import SessionError, checked_root, folders, remove_tree
 from ftray.wire.paths import received
@@ -112,10 +110,10 @@ class JobFolderStore:
     def reduce(self, path: str) -> bool:
         """Leaves only the written files of a folder. If there are none, it removes the folder and returns False."""
         try:
-            if not copies.has_written_files(path):
+            if not job_copies.has_written_files(path):
                 self.remove(path)
                 return False
-            copies.trim(path)
+            job_copies.trim(path)
         except OSError as error:
             log.warning("the job's folder %s is kept whole: %s", path, error)
         return True
@@ -138,7 +136,7 @@ class JobFolderStore:
         try:
             os.utime(path)
             for copy, name, offset, data in pieces:
-                copies.append_piece(os.path.join(path, copy), received(name), offset, data)
+                job_copies.append_piece(os.path.join(path, copy), received(name), offset, data)
         except (OSError, ValueError):
             remove_tree(path)
             raise
@@ -166,8 +164,9 @@ class JobFolderStore:
         for path in (*folders(self._own, "incoming-"), *folders(self.root, "old_"), *folders(self.root, dir_lock.NEW)):
             if dir_lock.is_silent(path, self.root):
                 remove_tree(path)
-        for path in filter(_is_dangling, glob.glob(os.path.join(glob.escape(self.root), "job_*"))):
-            remove_tree(path)
+        for name in os.listdir(self.root):
+            if _is_dangling(path := os.path.join(self.root, name)):
+                remove_tree(path)
         found = []
         for path, label in kept_folders(self.root):
             if dir_lock.state_of(os.path.join(self.root, f"node_{label.node_id}")) not in (State.OVER, None):
