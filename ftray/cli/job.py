@@ -428,5 +428,5 @@ def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
 @click.argument("job_id")
 def delete(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
     """Delete a finished job, its logs and its files."""
-    client = confirmed(connect(), f"Delete the job {job_id!r} and its logs")
+    client = confirmed(connect(), f"Delete the job {job_id!r}, its logs and its files")
     return {"deleted": without_leader_wait(client).delete_job(job_id), "submission_id": job_id}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ftray.session import dir_lock, folders, scratch, job_copies
+from ftray.session import dir_lock, folders, job_copies, scratch
 from ftray.session.job_folder_store import LABEL, JobFolderStore, Label, kept_folders
 
 DAY_S = 86_400
