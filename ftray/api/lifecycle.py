@@ -695,9 +695,9 @@ def _find(address: str) -> dict[str, Any] | None:
         )
     info = node_to_join(address, sessions, root)
     if os.environ.get("FTRAY_TOKEN"):
-        from ftray.api.startup.joining import given_token
+        from ftray.api.startup.joining import checked_token
 
-        info["token"] = given_token(info["session_dir"])
+        info["token"] = checked_token(info["session_dir"])
     return info
 
 

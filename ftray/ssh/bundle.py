@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import csv
 import io
+import logging
 import os
 import re
 import subprocess
@@ -22,16 +23,19 @@ import sys
 import sysconfig
 import tarfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 
 import xxhash
 
+from ftray.api.startup.file_selection import Patterns, select_files
 from ftray.atomic_files import replacing
+from ftray.exceptions import RuntimeEnvSetupError
 from ftray.ssh.messages import SshError
 
 BLOCK_KIB = 4
+CHECKOUT_BYTES_MAX = 1 << 30
 _ROOT = Path(__file__).parents[2]
 _UNUSED = re.compile(r"(site|dist)-packages|test|idlelib|tkinter|turtledemo|config-.*|sitecustomize\.py")
 """The entries of the standard library's folder that are left out."""
@@ -68,7 +72,7 @@ class Bundle:
         for entry in standard.iterdir():
             if not _UNUSED.fullmatch(entry.name):
                 self._python.update(_tree(entry, f"python/{sys.platlibdir}/{standard.name}"))
-        own = {name: path for package in ("ftray", "chaos") for name, path in _tree(_ROOT / package, site)}
+        own = {name: path for package in ("ftray", "chaos") for name, path in _own_files(_ROOT / package, site)}
         self._files = self._python | own
         for distribution in required_distributions(["ftray[profile]", *packages]):
             self._files.update(_installed_files(distribution, site))
@@ -166,6 +170,20 @@ def _tree(top: Path, target: str) -> Iterator[tuple[str, str]]:
             for name in names:
                 if not name.startswith("_tkinter.") and os.path.isfile(f"{folder}/{name}"):
                     yield f"{target}/{inner}/{name}", f"{folder}/{name}"
+
+
+def _own_files(package: Path, site: str) -> Iterable[tuple[str, str]]:
+    """The files of one of ftray's packages. A checkout may have private files too, so the rules of uploads apply."""
+    if not (package.parent / "pyproject.toml").exists():
+        return _tree(package, site)
+    try:
+        selection = select_files("ftray's checkout", str(package), CHECKOUT_BYTES_MAX, Patterns())
+        members = [member for member, _ in selection.read() if not member.is_dir]
+    except RuntimeEnvSetupError as error:
+        raise SshError(str(error), "remove these files from the checkout, or install ftray from a wheel") from None
+    if notice := selection.notice():
+        logging.getLogger("ftray").warning("%s", notice)
+    return [(f"{site}/{package.name}/{member.name}", member.path) for member in members]
 
 
 def _installed_files(distribution: metadata.Distribution, site: str) -> Iterator[tuple[str, str]]:

@@ -162,7 +162,7 @@ def join(
     return core, printer
 
 
-def given_token(session_dir: str) -> str:
+def checked_token(session_dir: str) -> str:
     """FTRAY_TOKEN, for joining a local node. Raises AuthenticationError.
 
     After a rotation the driver uses its node's tokens, so the handshake would not notice a wrong one.

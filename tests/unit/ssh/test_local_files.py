@@ -10,7 +10,7 @@ import pytest
 from ftray.admin import certificates
 from ftray.autoscaler.ssh_hosts import Host
 from ftray.exceptions import TlsError
-from ftray.ssh.bundle import required_distributions
+from ftray.ssh.bundle import _own_files, required_distributions
 from ftray.ssh.messages import SshError
 from ftray.ssh.record import Record, expiry_of
 
@@ -61,3 +61,10 @@ def test_dependencies_are_copied_and_extras_only_on_request() -> None:
     assert {"trio", "outcome", "fsspec"} <= names and not {"pytest", "numpy"} & names
     with pytest.raises(SshError, match="no-such-package is not installed"):
         required_distributions(["no-such-package"])
+
+
+def test_bundle_leaves_out_the_secrets_of_a_checkout(tmp_path: Path) -> None:
+    (tmp_path / "ftray").mkdir()
+    for name in ("pyproject.toml", "ftray/a.py", "ftray/.env"):
+        (tmp_path / name).touch()
+    assert list(dict(_own_files(tmp_path / "ftray", "site"))) == ["site/ftray/a.py"]
