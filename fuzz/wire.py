@@ -268,7 +268,7 @@ class _Transfers(t.Transfers):
         self._copies = copies
         self._idle = {}
 
-    async def _copy(self, place: Any, address: str, arriving: PartialObject) -> bool:
+    async def _copy(self, stream: Any, place: Any, address: str, arriving: PartialObject) -> bool:
         return self._copies
 
 

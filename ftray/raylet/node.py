@@ -121,7 +121,7 @@ class Node:
         session_dir = self.session_dir
         cleanups = self._cleanups
         arena = Arena.create(size, SCOREBOARDS_MAX * SCOREBOARD_BYTES)
-        cleanups.append(arena.close)
+        cleanups += arena.close, arena.discard_unlocked
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
         fork_server_spec = ForkServerSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)
         # A node that joins may get a lost node's actors at once, and then never be idle.

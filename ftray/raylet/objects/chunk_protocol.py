@@ -11,6 +11,7 @@ Role: shell. `transfers.py` runs the protocol.
                                         OTHER      nothing: the received prefix does not match
                                         SHARED     where its bytes are on this same machine
     -> 1: copied from there, or 0: please send
+                                        <- after 1: received (u8), which shows that the bytes were still pinned
                                         PRESENT    (or after 0) chunks from `start`: length (u32), XXH3 (u64), bytes
                                         <- whole (u8): 0 if its file turned out to be damaged
     -> received (u8)

@@ -299,13 +299,11 @@ class Transfers:
                 return False
             plan.set_position(place)
             if what == SHARED:
-                copied = await self._copy(
-                    ArenaAddress(*PLACE.unpack(await stream.receive_exactly(PLACE.size))), address, arriving
-                )
-                await stream.send_all(bytes([copied]))
-                if copied:
+                shared = ArenaAddress(*PLACE.unpack(await stream.receive_exactly(PLACE.size)))
+                if await self._copy(stream, shared, address, arriving):
                     whole = True
                     return True
+                await stream.send_all(b"\0")
             await arriving.receive(stream)
             damaged = not (await stream.receive_exactly(1))[0]
             await stream.send_all(RECEIVED)
@@ -344,8 +342,11 @@ class Transfers:
         else:
             stream.sock.close()
 
-    async def _copy(self, place: ArenaAddress, address: str, arriving: PartialObject) -> bool:
-        """Copies from the other node's shared memory. False if that is not accessible."""
+    async def _copy(self, stream: Stream, place: ArenaAddress, address: str, arriving: PartialObject) -> bool:
+        """Copies from the other node's shared memory. False if that is not accessible.
+
+        The last step counts only once that node has confirmed that it still has its pin. If it has given up or ended,
+        the memory may have changed, which the next source finds by the digest."""
         if arriving.fetch.path:
             return False
         neighbour = self._neighbours.get(address)
@@ -359,8 +360,14 @@ class Transfers:
         while not plan.whole:
             count = min(COPY_BYTES, plan.size - plan.have)
             neighbour.read_into(arriving.next_view(count), place.offset + plan.have)
+            if plan.have + count == plan.size:
+                break
             arriving.add_received(count)
             await trio.lowlevel.checkpoint()
+        await stream.send_all(b"\1")
+        await stream.receive_exactly(len(RECEIVED))
+        if not plan.whole:
+            arriving.add_received(plan.size - plan.have)
         return True
 
     def _unmap(self, address: str) -> None:
@@ -451,6 +458,7 @@ class Transfers:
             shared = ANSWER.pack(SHARED, source.size, source.place) + pack_arena_address(self._arena.fd, source.offset)
             await stream.send_all(shared)
             if (await stream.receive_exactly(1))[0]:
+                await stream.send_all(RECEIVED)
                 return
         else:
             await stream.send_all(ANSWER.pack(PRESENT, source.size, source.place))

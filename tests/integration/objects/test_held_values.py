@@ -18,6 +18,7 @@ from support.processes import wait_for_file, wait_for_text, wait_until
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.cluster_utils import Cluster
+from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -137,3 +138,20 @@ def test_a_struct_of_the_program_keeps_its_fields_in_a_worker(driver: None) -> N
 
     parse = ftray.remote(lambda text: msgspec.json.decode(text, type=Order))
     assert ftray.get(parse.remote(b'{"count": 5}')) == Order(5)
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
+def test_a_value_outlives_its_node(signum: int) -> None:
+    with Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "object_store_memory": STORE_BYTES}) as own:
+        own.connect()
+        fd = os.dup(get_core().objects.arena.fd)
+        try:
+            array = stored_ones()
+            overwrite_the_store()
+            ftray.shutdown()
+            own.head_node.stop(signum)
+            assert (array == 1).all()
+            assert signum == signal.SIGKILL or os.fstat(fd).st_blocks * 512 // MB == 1
+        finally:
+            os.close(fd)
+            ftray.shutdown()

@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from ftray import system
 from ftray.config import Config
 from ftray.raylet.objects import transfers
-from ftray.raylet.objects.chunk_protocol import ANSWER, CHUNK, ELSEWHERE, PRESENT, RECEIVED, REQUEST
+from ftray.raylet.objects.chunk_protocol import ANSWER, CHUNK, ELSEWHERE, PRESENT, RECEIVED, REQUEST, SHARED
 from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.arena import Arena
@@ -491,3 +491,13 @@ def test_an_internal_error_is_reported_and_ends_its_fetch(
     here.fetch(there)
     there.transfers.send(there.next().number, None)
     assert here.next().error == "it has no copy"
+
+
+def test_a_copy_from_memory_counts_only_if_its_source_confirms_it(here: Node, scripted: ScriptedSource) -> None:
+    """A source that has closed the connection has no pin, so its memory may have changed during the copy."""
+    here.fetch(scripted.node)
+    for _ in range(2):
+        with scripted.asked.get(timeout=20)[0] as sock:
+            sock.sendall(ANSWER.pack(SHARED, SIZE, 1) + transfers.pack_arena_address(scripted.node.arena.fd, 0))
+            assert sock.recv(1) == b"\1"
+    assert "closed" in here.next().error
