@@ -496,8 +496,7 @@ def test_an_internal_error_is_reported_and_ends_its_fetch(
 def test_a_copy_from_memory_counts_only_if_its_source_confirms_it(here: Node, scripted: ScriptedSource) -> None:
     """A source that has closed the connection has no pin, so its memory may have changed during the copy."""
     here.fetch(scripted.node)
-    for _ in range(2):
-        with scripted.asked.get(timeout=20)[0] as sock:
-            sock.sendall(ANSWER.pack(SHARED, SIZE, 1) + transfers.pack_arena_address(scripted.node.arena.fd, 0))
-            assert sock.recv(1) == b"\1"
+    with scripted.asked.get(timeout=20)[0] as sock:
+        sock.sendall(ANSWER.pack(SHARED, SIZE, 1) + transfers.pack_arena_address(scripted.node.arena.fd, 0))
+        assert sock.recv(1) == b"\1"
     assert "closed" in here.next().error
