@@ -195,7 +195,8 @@ def _class_state(kind: type, found: dict[str, Any]) -> tuple[Any, ...]:
         for name, value in attributes.items()
         if name not in first and name != "__slots__" and (_is_special(name) or isinstance(value, _KINDS_OF_CODE))
     }
-    return *(_Preset(kind, each) for each in (first, code) if each), _abcs_of(kind), attributes, {}
+    abcs = _standard_registrations(abc.get_cache_token()).get(weakref.ref(kind), ())
+    return *(_Preset(kind, each) for each in (first, code) if each), abcs, attributes, {}
 
 
 def _attributes_of(kind: type, found: dict[str, Any]) -> dict[str, Any]:
@@ -233,16 +234,20 @@ def _is_special(name: str) -> bool:
     return name[:2] == name[-2:] == "__"
 
 
-def _abcs_of(kind: type) -> list[Any]:
-    """The standard abstract classes with which the class is registered."""
-    return [each for each in _STANDARD_ABCS if weakref.ref(kind) in abc._get_dump(each)[0]]  # type: ignore[attr-defined]
+@functools.lru_cache(maxsize=1)
+def _standard_registrations(cache_token: object) -> dict[weakref.ref[type], tuple[Any, ...]]:
+    """The standard abstract classes with which each class is registered. A registration changes the token."""
+    found: dict[weakref.ref[type], tuple[Any, ...]] = {}
+    for abstract in (getattr(module, name) for module in (collections.abc, numbers) for name in module.__all__):
+        for registered in abc._get_dump(abstract)[0]:  # type: ignore[attr-defined]
+            found[registered] = (*found.get(registered, ()), abstract)
+    return found
 
 
 _FOR_INSTANCES = ("__hash__", "__eq__", "__setstate__", "__dataclass_fields__")
 _NOT_SENT = frozenset(("__dict__", "__weakref__", "__annotate_func__", "__msgspec_cache__"))
 _OF_STRUCT_SKELETONS = ("__struct_fields__", "__struct_encode_fields__", "__struct_defaults__", "__match_args__")
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
-_STANDARD_ABCS = [getattr(module, name) for module in (collections.abc, numbers) for name in module.__all__]
 
 
 class _Preset:

@@ -154,7 +154,8 @@ class _ReadMap(mmap.mmap):
             return  # the constructor failed
         del self.arena.own_maps[reading]
         totals.unmapped_bytes += 0 if self.closed else len(self)
-        self.arena.end_reading(reading)
+        self.arena.readings.pop(reading, None)
+        reading.on_release()
 
 
 @cache
@@ -173,7 +174,8 @@ def _window_type(size_bytes: int) -> Any:
         reading: Reading
 
         def __del__(self) -> None:
-            self.arena.end_reading(self.reading)
+            self.arena.readings.pop(self.reading, None)
+            self.reading.on_release()
 
     return Window
 
@@ -181,24 +183,17 @@ def _window_type(size_bytes: int) -> Any:
 class _SharedMap:
     """The read-only map of a whole arena. Raises OSError, or ImportError in a Python without `ctypes`."""
 
-    __slots__ = ("_address", "_memory", "_window_at")
+    __slots__ = ("_memory", "address", "window_at")
 
     def __init__(self, fd: int, size_bytes: int) -> None:
         import ctypes
 
         # `ctypes` tells only the address of a writable buffer, so the protection comes afterwards.
         self._memory = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE)
-        self._address = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
-        if ctypes.CDLL(None).mprotect(ctypes.c_void_p(self._address), ctypes.c_size_t(size_bytes), mmap.PROT_READ):
+        self.address = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+        if ctypes.CDLL(None).mprotect(ctypes.c_void_p(self.address), ctypes.c_size_t(size_bytes), mmap.PROT_READ):
             raise OSError("the map cannot be made read-only")
-        self._window_at = _window_type(size_bytes).from_address
-
-    def view(self, arena: Arena, reading: Reading) -> memoryview:
-        window = self._window_at(self._address)
-        window.arena = arena
-        window.memory = self._memory
-        window.reading = reading
-        return memoryview(window).cast("B")[reading.offset : reading.offset + reading.size].toreadonly()
+        self.window_at = _window_type(size_bytes).from_address
 
 
 class Arena:
@@ -206,7 +201,7 @@ class Arena:
 
     __slots__ = (
         "__weakref__", "fd", "size_bytes", "maps_max", "own_maps", "presence", "shared_bytes_max", "_has_left",
-        "_mapped_bytes", "_readings", "_shared", "_write_map",
+        "_mapped_bytes", "readings", "_shared", "_write_map",
     )  # fmt: skip
 
     def __init__(self, fd: int, size_bytes: int) -> None:
@@ -223,7 +218,8 @@ class Arena:
             descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
             if descriptors != resource.RLIM_INFINITY:
                 self.maps_max = min(MAPS_MAX, descriptors // 2)
-        self._readings: dict[Reading, None] = {}
+        self.readings: dict[Reading, None] = {}
+        """One for each live window."""
         self.own_maps: dict[Reading, None] = {}
         """The readings whose windows are maps of their own."""
         self.presence: FileLock | None = None
@@ -275,7 +271,7 @@ class Arena:
     def lock_views(self) -> None:
         """Makes the live views independent of their pins."""
         if (presence := self.presence) is not None:
-            self._lock(list(self._readings), presence)
+            self._lock(list(self.readings), presence)
 
     def _lock(self, readings: list[Reading], presence: FileLock) -> None:
         try:
@@ -283,13 +279,13 @@ class Arena:
         except OSError:  # Without free descriptors or maps, the views keep the pins and the presence instead.
             for reading in readings:
                 if reading.lock is None:
-                    reading.on_release = None
+                    reading.on_release = lambda: None
                     reading.lock = presence
 
     def close_in_child(self) -> None:
         """Leaves only the inherited views to a forked child."""
         presence, self.presence = self.presence, None
-        if presence is not None and not any(reading.lock is presence for reading in list(self._readings)):
+        if presence is not None and not any(reading.lock is presence for reading in list(self.readings)):
             presence.close()  # The frame of a thread that does not exist here may refer to it.
         self.close()
 
@@ -345,27 +341,35 @@ class Arena:
         so it may only append to a deque. For an empty object or a copy, it is called before this returns.
         """
         presence = self.presence
-        self._check(offset, size)
+        if self._has_left or not 0 <= offset <= offset + size <= self.size_bytes:
+            self._check(offset, size)
         reading = Reading(offset, size, on_release)
-        view = self._window(reading) if size else None
-        if view is None:
+        if 0 < size <= self.shared_bytes_max and (shared := self._shared or self._map_all()) is not None:
+            window = shared.window_at(shared.address)
+            window.arena = self
+            window.memory = shared
+            window.reading = reading
+            view = memoryview(window).cast("B")[offset : offset + size].toreadonly()
+        elif size and (own := self._map_one(reading)) is not None:
+            view = own
+        else:
             view = memoryview(bytes(self.write_view(offset, size)) if size else b"")
             on_release()
             return view
-        self._readings[reading] = None
+        self.readings[reading] = None
         if (_forks or self._has_left) and presence is not None:  # Another thread has just locked the other views.
             self._lock([reading], presence)
         return view
 
-    def _window(self, reading: Reading) -> memoryview | None:
-        """A view on a new window. None if the process has no descriptors or maps left."""
-        if reading.size <= self.shared_bytes_max:
-            try:
-                shared = self._shared = self._shared or _SharedMap(self.fd, self.size_bytes)
-            except (OSError, ImportError):
-                self.shared_bytes_max = 0
-            else:
-                return shared.view(self, reading)
+    def _map_all(self) -> _SharedMap | None:
+        try:
+            self._shared = _SharedMap(self.fd, self.size_bytes)
+        except (OSError, ImportError):
+            self.shared_bytes_max = 0
+        return self._shared
+
+    def _map_one(self, reading: Reading) -> memoryview | None:
+        """A view on a map of its own. None if the process has no descriptors or maps left."""
         if len(self.own_maps) >= self.maps_max:
             return None
         before = reading.offset % mmap.ALLOCATIONGRANULARITY
@@ -382,13 +386,6 @@ class Arena:
         mapped.offset = offset
         mapped.reading = reading
         return memoryview(mapped)[before:]
-
-    def end_reading(self, reading: Reading) -> None:
-        """Called by the finalizer of a window."""
-        self._readings.pop(reading, None)
-        reading.lock = None
-        if reading.on_release is not None:
-            reading.on_release()
 
     def private_map(self, offset: int, size: int, pin: object) -> PrivateMap | None:
         """A copy-on-write map of a part of an object that `pin` keeps. None if no map can be had."""

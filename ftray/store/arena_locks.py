@@ -114,8 +114,8 @@ class Reading(msgspec.Struct, eq=False, gc=False):
 
     offset: int
     size: int
-    on_release: Callable[[], None] | None
-    """Releases the object's pin. None if the pin has to stay."""
+    on_release: Callable[[], None]
+    """Releases the object's pin."""
     lock: FileLock | None = None
 
 
