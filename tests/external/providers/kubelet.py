@@ -2,7 +2,7 @@
 
 Each pod is a machine of `machines.py`, with an address of its own. Its one container runs under bubblewrap with the
 pod's command, environment, volumes, user and probes. The only image is IMAGE: this interpreter and this tree. Resource
-limits and seccomp profiles are not applied.
+limits and seccomp profiles are not applied, and init containers run with the mounts of the main one.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from support.machines import Machine, Switch
 from support.network_devices import in_network
 
 IMAGE = "ftray:0.4.0"
+REBUILT_IMAGE = "ftray:rebuilt"
+"""Another name of the same image."""
 IMAGE_USER = 10001
 IMAGE_ENVIRON = {
     "PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "HOME": "/tmp", "PYTHONUNBUFFERED": "1",
@@ -161,8 +163,12 @@ class Pod:
     def _run(self) -> None:
         self.machine = self._new_machine()
         with contextlib.closing(ApiRelay(self.machine, self._plane.port)):
-            if self._container["image"] == IMAGE:
+            if self._container["image"] in (IMAGE, REBUILT_IMAGE):
                 self._environ, command = self._read_environ(), self._sandbox()
+                for container in self._pod["spec"].get("initContainers", ()):
+                    with open(self.log, "ab") as log:
+                        words = [*command, *container["command"]]
+                        subprocess.run(words, env=self._environ, stdout=log, stderr=log, check=True)
                 self._run_container(command)
                 while self._pod["spec"]["restartPolicy"] == "Always" and self.kill_at_s is None:
                     self._run_container(command)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from external.providers.control_plane import CHART, ControlPlane, Json, control_plane, until
-from external.providers.kubelet import IMAGE, Kubelet, Pod, kubelet
+from external.providers.kubelet import IMAGE, REBUILT_IMAGE, Kubelet, Pod, kubelet
 from support.machines import Program, why_not
 
 HEADS = [f"demo-ftray-head-{index}" for index in range(3)]
@@ -49,6 +49,20 @@ with ClusterConnection(locate(os.environ["FTRAY_ADDRESS"])) as connection:
         connection, provider.machines, lambda machine: ask(f"kill {machine.name}"), lambda: ask("lose the leader"), 120
     )
 print("done")
+"""
+COUNT = """
+import ftray
+
+@ftray.remote(durable=True, num_cpus=1, name="counter", lifetime="detached", get_if_exists=True)
+class Counter:
+    value = 0
+
+    def add(self):
+        self.value += 1
+        return self.value
+
+ftray.init(namespace="team")
+print(ftray.get(Counter.remote().add.remote()))
 """
 DRAIN = """
 import os, socket, sys
@@ -225,6 +239,25 @@ def test_heads_survive_upgrades_evictions_and_a_lost_majority(cluster: Cluster) 
         until(lambda: evict(HEADS[0]) == 201, "the budget to allow an eviction")
         assert evict(HEADS[1]) == 429
     cluster.wait_for_heads()
+
+
+def test_another_image_stops_all_old_pods_before_a_new_head_starts(cluster: Cluster) -> None:
+    def images_of_nodes() -> list[str]:
+        pods = cluster.plane.items(f"{cluster.api}/pods", labelSelector="app.kubernetes.io/component=worker")
+        return [each["spec"]["containers"][0]["image"] for each in pods if cluster.is_ready(each["metadata"]["name"])]
+
+    values = VALUES | {"nodeTypes": {"default": WORKER | {"minNodes": 1}}}
+    cluster.apply(values)
+    client = cluster.start_client()
+    assert until(images_of_nodes, "a node") == [IMAGE]
+    assert client.run(sys.executable, "-c", COUNT).split()[-1] == "1"
+    old = [cluster.kubelet.pod(name) for name in HEADS]
+
+    cluster.apply(values | {"image": {"tag": REBUILT_IMAGE.partition(":")[2]}})
+    first = cluster.kubelet.pod(HEADS[2]).log.read_text()
+    assert all(f"stopping {each.name}" in first and each.exit_codes == [0] for each in old[:2])
+    until(lambda: images_of_nodes() == [REBUILT_IMAGE], "a new node")
+    assert client.run(sys.executable, "-c", COUNT).split()[-1] == "2"
 
 
 def test_a_head_that_lost_its_volume_is_replaced(cluster: Cluster) -> None:

@@ -4,6 +4,8 @@ metadata:
   labels:
     {{- include "ftray.instanceLabels" . | nindent 4 }}
     app.kubernetes.io/component: worker
+  annotations:
+    ftray.io/image: {{ include "ftray.image" . | quote }}
 spec:
   imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
   securityContext: {{ toJson .Values.podSecurityContext }}

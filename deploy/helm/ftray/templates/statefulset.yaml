@@ -32,6 +32,7 @@ spec:
         {{- include "ftray.headLabels" . | nindent 8 }}
       annotations:
         cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp,shm
+        ftray.io/image: {{ include "ftray.image" . | quote }}
         # Heads read the cluster file when they start.
         ftray.io/cluster-file: {{ include "ftray.clusterFile" . | sha256sum | quote }}
         {{- $annotations := $heads.podAnnotations | default dict }}
@@ -87,6 +88,21 @@ spec:
               podAffinityTerm: {{ toJson $machine }}
             - weight: 50
               podAffinityTerm: {{ toJson (dict "labelSelector" $selector "topologyKey" "topology.kubernetes.io/zone") }}
+      # The first head with a new image stops all pods that have the former one.
+      initContainers:
+        - name: stop-old-pods
+          image: {{ include "ftray.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command:
+            - python
+            - /etc/ftray/config/stop_old_pods.py
+            - {{ $name }}
+            - {{ printf "app.kubernetes.io/name=ftray,app.kubernetes.io/instance=%s,app.kubernetes.io/component in (head,worker)" .Release.Name | quote }}
+            - {{ include "ftray.image" . | quote }}
+          resources: {{ toJson $heads.resources }}
+          securityContext: {{ toJson .Values.securityContext }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/ftray/config, readOnly: true}
       containers:
         - name: ftray
           image: {{ include "ftray.image" . | quote }}
