@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from support.command_line import TIMEOUT_S, Shell
 from support.local_machines import launch_of, provider_at
-from support.processes import is_running, wait_until
+from support.processes import is_running, run_driver, wait_until
 from support.programs.autoscaled_job import NODE_TYPE, run_autoscaled_job
 
 import ftray
@@ -39,6 +39,17 @@ resources = {{ CPU = 1 }}
 object_store_memory = "64MiB"
 min_nodes = {nodes}
 max_nodes = {nodes}
+"""
+COUNT = """
+import ftray
+ftray.init("auto", namespace="lab")
+@ftray.remote(durable=True, lifetime="detached", name="counter", get_if_exists=True, num_cpus=1)
+class Counter:
+    count = 0
+    def add(self):
+        self.count += 1
+        return self.count
+say(ftray.get(Counter.remote().add.remote()))
 """
 
 
@@ -142,6 +153,40 @@ def test_dead_heads_are_restarted_by_up_and_cleaned_up_by_down(shell: Shell, tmp
     kill([head["pid"] for head in second["heads"]])
     assert shell.ask("down")["machines_removed"] == 1
     assert_nothing_runs(shell)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("heads", [1, 3])
+def test_up_changes_the_release_and_down_keeps_a_backup_and_no_token(shell: Shell, tmp_path: Path, heads: int) -> None:
+    def count() -> int:
+        with run_driver(COUNT, TIMEOUT_S, shell.environ) as driver:
+            return int(driver.out)
+
+    shell.environ["XDG_STATE_HOME"] = str(tmp_path)
+    file = write(tmp_path, heads)
+    # A launch counts against the maximum for a while after its machine is gone.
+    Path(file).write_text(Path(file).read_text().replace("max_nodes = 1", "max_nodes = 2"))
+    shell.ask("up", file)
+    assert count() == 1
+    old_nodes = [each["pid"] for each in find_sessions(shell.root)]
+    [path] = tmp_path.rglob("cluster.json")
+    record = json.loads(path.read_text())
+    del record["release"]  # as in a record of 0.3.0
+    path.write_text(json.dumps(record))
+    upgraded = shell.ask("up", file)
+    assert upgraded["heads_started"] == heads and count() == 2 and not any(map(is_running, old_nodes))
+
+    kill([head["pid"] for head in upgraded["heads"]])
+    down = shell.ask("down")
+    files = [each for folder in (tmp_path, Path(shell.root)) for each in folder.rglob("*") if each.is_file()]
+    assert not down["warnings"] and not [each for each in files if record["token"].encode() in each.read_bytes()]
+    shell.ask("up", file)
+    assert count() == 1
+    [replaced] = shell.ask("heads", "restore", down["backup"])["backups"]
+    assert count() == 3
+    shell.ask("heads", "restore", replaced)
+    assert count() == 2
 
 
 @pytest.mark.slow

@@ -21,6 +21,8 @@ from support.processes import wait_for_none, wait_until
 from support.ssh_team import FILE, FTRAY, RECORD, Team, heads, outcomes, team_of
 from support.sshd import HOME, USER, USER_ID, file_on
 
+from ftray import VERSION
+
 pytestmark = [pytest.mark.slow, pytest.mark.needs("namespaces", "sshd"), pytest.mark.timeout(240)]
 
 ODD = """it's "a" $(touch pwned) `touch pwned` %h é*"""
@@ -126,6 +128,44 @@ def test_hosts_fail_in_each_way_and_the_next_up_finishes_the_work() -> None:
             assert {each.name for each in team.home(name).rglob("*")} <= {ODD, ".bashrc"}
         assert not file_on(team.laptop, RECORD).exists()
         assert not team.ftray("down", FILE)["found"]
+
+
+def test_up_changes_the_release_and_down_keeps_a_backup_and_no_secret() -> None:
+    def files_with(secret: bytes) -> list[Path]:
+        places = [file_on(team.laptop, "/tmp/.local"), *map(team.home, "abc")]
+        places += [file_on(each, f"/tmp/ftray-{USER_ID}") for each in team.hosts.values()]
+        files = (each for place in places for each in place.rglob("*") if each.is_file())
+        return [each for each in files if secret in each.read_bytes()]
+
+    with team_of("abc") as team:
+        team.write_file("abc")
+        first = team.up()
+        assert count(team) == 1
+        for name in "abc":
+            stored = team.home(name) / f".ftray/team/{name}/node.json"
+            stored.write_text(stored.read_text().replace(f'"version":"{VERSION}"', '"version":"0.3.0"'))
+        with outage([team.hosts["c"]], "host-unreachable"):
+            assert "an upgrade needs all hosts" in team.up(exit_code=1)["error"]
+        interrupt_at(team, "b: stopping its node")
+        second = team.up()
+        assert not {row["node_id"] for row in first["hosts"]} & {row["node_id"] for row in second["hosts"]}
+        assert not second["warnings"] and count(team) == 2
+
+        token = file_on(team.laptop, f"{RECORD}/token").read_text()
+        [session] = file_on(team.hosts["a"], f"/tmp/ftray-{USER_ID}").glob("*/node.json")
+        team.hosts["a"].run("sh", "-c", f"kill -KILL {json.loads(session.read_text())['pid']}")  # It leaves its token.
+        obstacle = file_on(team.laptop, "/tmp/.local/state/ftray/cluster_backups")
+        obstacle.touch()
+        refused = team.ftray("down", FILE, exit_code=1)
+        assert "keep their state" in refused["error"] and outcomes(refused) == dict.fromkeys("abc", "stopped")
+        obstacle.unlink()
+        down = team.ftray("down", FILE)
+        assert not down["warnings"] and file_on(team.laptop, down["backup"]).stat().st_mode & 0o077 == 0
+        assert not any(map(files_with, (token.encode(), bytes.fromhex(token), b"PRIVATE KEY")))
+
+        assert team.up()["cluster_id"] != first["cluster_id"]
+        team.connected(*FTRAY, "heads", "restore", "--yes", down["backup"])
+        assert count(team) == 3
 
 
 @pytest.mark.long
