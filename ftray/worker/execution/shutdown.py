@@ -56,7 +56,8 @@ log = logging.getLogger("ftray.worker")
 EXIT_TIMEOUT_S = 10.0
 """After this time the process sends its last messages and ends, whatever its main thread does."""
 GRACE_S = 1.0
-"""How long an interrupted worker waits for results of its submitted tasks that others hold."""
+"""How long an interrupted worker waits for results of its submitted tasks that others hold, and an exiting
+one for the call of `exit_actor` to unwind."""
 RETRY_S = 0.001
 POLL_S = 0.02
 IMPORT_S = 0.5
@@ -239,6 +240,9 @@ class Shutdown:
         self._runtime.closed = True
 
     def _finalize(self) -> None:
+        deadline = system.monotonic() + GRACE_S
+        while self._state.exiting_call in self._state.started and system.monotonic() < deadline:
+            system.sleep(RETRY_S)  # That call still holds the instance, and may be closing files itself.
         if not self._state.started:  # The threads of an interrupted call work for a result that nobody will get.
             wait_for_threads()
         with self._runtime.lock:

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from ftray import system
 from ftray.wire.messages import ActorCreation, PushActorTask, PushTask
 from ftray.wire.reactor import Link
+from ftray.worker.runtime.context import current_task
 
 Push = PushTask | PushActorTask
 
@@ -107,6 +108,8 @@ class WorkerState:
         """The worker exits after the next reply: its function has reached `max_calls`."""
         self.exit_reason = ""
         """Why the worker is exiting; empty while it is not."""
+        self.exiting_call = b""
+        """The call that has asked for the exit. It may still be unwinding in another thread."""
         self.exit_code = 0
         """Non-zero means an unclean exit, after which an actor may be restarted."""
         self.lingers = False
@@ -121,6 +124,8 @@ class WorkerState:
 
     def request_exit(self, reason: str) -> None:
         """Makes the worker exit after the running task. An earlier reason stands. From any thread."""
+        if (context := current_task.get()) is not None:
+            self.exiting_call = context.task_id
         self.exit_reason = self.exit_reason or reason
         self._wake()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import os
 import threading
+import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -33,7 +34,10 @@ class Writer:
         return os.getpid()
 
     def exit(self) -> None:
-        ftray.exit_actor()
+        try:
+            ftray.exit_actor()
+        finally:
+            time.sleep(0.05)  # In a threaded actor, the main thread exits meanwhile.
 
     def __del__(self) -> None:
         self.plain.write(ftray.get(ftray.put(", end")))
