@@ -180,7 +180,7 @@ class FunctionTable:
         peers.serve(GetFunction, self._on_query)
 
     def note_use(self, code: Any) -> None:
-        if str(code.__module__).startswith(("ftray.", "ray.")):
+        if str(getattr(code, "__module__", "")).startswith(("ftray.", "ray.")):
             self.internal_names.add(code.__name__)
 
     def export(self, function: FunctionInfo, data: bytes, droppable: bool = False) -> None:
