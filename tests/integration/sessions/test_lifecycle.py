@@ -389,7 +389,8 @@ def test_nothing_is_left_of_a_program_that_ends_without_shutdown(ending: str, ex
         assert driver.finish() == expected, driver.dump()
         driver.check_clean(session_dir)
         if expected == 0:
-            assert driver.err == ""
+            assert "ends with 1 unfinished task (forever)" in driver.err
+            assert len(driver.err.splitlines()) == 1
 
 
 @pytest.mark.parametrize(
