@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from support import clients, forked_starts, preloading
-from support.mixed_cluster import extract
 from support.processes import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
+from support.release_cluster import extract
 
 import ftray
 from ftray.session.launcher import NodeProcess

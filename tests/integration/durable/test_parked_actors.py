@@ -1,4 +1,4 @@
-"""An operator's way through a parked actor and a backup, and the files and nodes of the release before parking."""
+"""An operator's way through a parked actor and a backup."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.mixed_cluster import MixedCluster, wait_ready
 from support.processes import ROOT
+from support.release_cluster import ReleaseCluster, wait_ready
 
 pytestmark = pytest.mark.slow
 
@@ -62,27 +62,26 @@ class Book:
 @pytest.fixture
 def cluster():
     with ExitStack() as stack:
-        yield MixedCluster(stack)
+        yield ReleaseCluster(stack)
 
 
-def run(mixed: MixedCluster, release: Path, *arguments: str) -> str:
-    return mixed.python(release, "head", *arguments).communicate()[0].strip()
+def run(cluster: ReleaseCluster, release: Path, *arguments: str) -> str:
+    return cluster.python(release, "head", *arguments).communicate()[0].strip()
 
 
-def ask(mixed: MixedCluster, *arguments: str, release: Path = ROOT) -> dict:
-    return json.loads(run(mixed, release, "-m", "ftray.cli", *arguments, "--address", mixed.heads[0], "--json"))
+def ask(cluster: ReleaseCluster, *arguments: str) -> dict:
+    return json.loads(run(cluster, ROOT, "-m", "ftray.cli", *arguments, "--address", cluster.heads[0], "--json"))
 
 
-def call(mixed: MixedCluster, name: str, method: str) -> str:
-    return run(mixed, ROOT, "-c", CALL, mixed.heads[0], name, method)
+def call(cluster: ReleaseCluster, name: str, method: str) -> str:
+    return run(cluster, ROOT, "-c", CALL, cluster.heads[0], name, method)
 
 
-def replace_head(mixed: MixedCluster, head, pid: int, keep_folder: bool) -> None:
+def replace_head(cluster: ReleaseCluster, head, pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
     head.wait()
-    if not keep_folder:
-        os.rename(f"{mixed._root}/gcs", f"{mixed._root}/former-gcs")
-    wait_ready(mixed.start_only_head(ROOT))
+    os.rename(f"{cluster.root}/gcs", f"{cluster.root}/former-gcs")
+    wait_ready(cluster.start_only_head(ROOT))
 
 
 @pytest.mark.timeout(180)
@@ -111,29 +110,9 @@ def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(
     assert answer == {"ok": True, "actor_id": row["actor_id"], "class_name": "Book", "state": "ALIVE"}
     assert ask(cluster, "heads", "backup", str(tmp_path / "backup"))["actor_states"] == 1
     new.rename(tmp_path / "gone")
-    replace_head(cluster, head, pid, keep_folder=False)
+    replace_head(cluster, head, pid)
     assert len(ask(cluster, "heads", "restore", str(tmp_path / "backup"))["started"]) == 2
     assert call(cluster, "ledger", "total") == "1000"
-
-
-@pytest.mark.timeout(120)
-def test_the_state_files_and_backups_of_the_release_before_parking_are_used(tmp_path, cluster, release_at):
-    release = release_at("5f46064")
-    backup = str(tmp_path / "backup")
-    (tmp_path / "code").mkdir()
-    (tmp_path / "code" / "entries.py").write_text(ENTRIES)
-    head = cluster.start_only_head(release)
-    pid = wait_ready(head)
-    assert run(cluster, release, "-c", CREATE, cluster.heads[0], str(tmp_path / "code")) == "1000"
-    assert ask(cluster, "heads", "backup", backup, release=release)["ok"]
-
-    replace_head(cluster, head, pid, keep_folder=True)
-    assert call(cluster, "ledger", "add") == "1001"
-    assert len(ask(cluster, "list", "actors", release=release)["rows"]) >= 1
-    assert ask(cluster, "kill-actor", "ledger")["ok"] and ask(cluster, "kill-actor", "plain")["ok"]
-    answer = ask(cluster, "heads", "restore", backup)
-    assert [[row["name"] for row in answer[change]] for change in ("started", "skipped")] == [["plain"], ["ledger"]]
-    assert call(cluster, "plain", "add") == "1"
 
 
 BANK = """
@@ -163,6 +142,6 @@ def test_actors_that_are_restored_into_a_new_cluster_call_each_other(tmp_path, c
     pid = wait_ready(head := cluster.start_only_head(ROOT))
     assert run(cluster, ROOT, "-c", BANK, cluster.heads[0]) == "104"
     assert ask(cluster, "heads", "backup", str(tmp_path / "backup"))["actor_states"] == 2
-    replace_head(cluster, head, pid, keep_folder=False)
+    replace_head(cluster, head, pid)
     assert len(ask(cluster, "heads", "restore", str(tmp_path / "backup"))["started"]) == 2
     assert call(cluster, "alice", "pay") == "105"

@@ -18,7 +18,7 @@ from ftray.sim.cluster.runner import run_scenario
 pytestmark = pytest.mark.heavy
 
 FOLDER = Path(__file__).parent / "released_scenarios"
-RELEASES = ("5f46064", "5331cec")
+RELEASES = ("5f46064", "5331cec", "bb2c3bf")
 
 
 def assert_contains(read, written):

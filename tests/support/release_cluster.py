@@ -1,4 +1,4 @@
-"""Clusters whose processes run different releases, which are extracted from the git history."""
+"""A cluster that is started by this tree or by an earlier release, which is extracted from the git history."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
-from support.processes import ROOT, wait_until
+from support.processes import ROOT
 
 from ftray.cluster_utils import free_ports
 
@@ -29,21 +28,21 @@ def extract(commit: str, folder: Path) -> Path:
     return folder
 
 
-class MixedCluster:
+class ReleaseCluster:
     """Processes that each run the release in a given directory. Each node has a session root of its own."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._root = stack.enter_context(tempfile.TemporaryDirectory(prefix="ftray-"))
+        self.root = stack.enter_context(tempfile.TemporaryDirectory(prefix="ftray-"))
         self.token = secrets.token_hex(32)
         self.heads = [f"127.0.0.1:{port}" for port in free_ports(3)]
         self.address = ",".join(self.heads)
 
     def python(self, release: Path, node: str, *arguments: str) -> subprocess.Popen[str]:
-        environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self.token, "FTRAY_SESSION_ROOT": f"{self._root}/{node}"}
+        environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self.token, "FTRAY_SESSION_ROOT": f"{self.root}/{node}"}
         environ["PYTHONDONTWRITEBYTECODE"] = ""  # Dozens of processes start, so each module is compiled only once.
         process = self._stack.enter_context(subprocess.Popen(
-            [sys.executable, "-P", *arguments], env={**os.environ, **environ}, cwd=self._root, text=True,
+            [sys.executable, "-P", *arguments], env={**os.environ, **environ}, cwd=self.root, text=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         ))  # fmt: skip
         self._stack.callback(process.send_signal, signal.SIGINT)
@@ -58,32 +57,14 @@ class MixedCluster:
     def start_head(self, release: Path, index: int, *arguments: str) -> subprocess.Popen[str]:
         return self.start_node(
             release, f"head{index}", "--head", "--heads", self.address, "--num-cpus", "0",
-            "--port", self.heads[index].rpartition(":")[2], "--gcs-dir", f"{self._root}/gcs{index}", *arguments,
+            "--port", self.heads[index].rpartition(":")[2], "--gcs-dir", f"{self.root}/gcs{index}", *arguments,
         )  # fmt: skip
 
-    def start_only_head(self, release: Path) -> subprocess.Popen[str]:
+    def start_only_head(self, release: Path, *arguments: str) -> subprocess.Popen[str]:
         return self.start_node(
             release, "head", "--head", "--num-cpus", "1", "--port", self.heads[0].rpartition(":")[2],
-            "--gcs-dir", f"{self._root}/gcs",
+            "--gcs-dir", f"{self.root}/gcs", *arguments,
         )  # fmt: skip
-
-    def ask_heads(self, *arguments: str) -> dict[str, Any]:
-        tool = self.python(ROOT, "tool", "-m", "ftray.cli", "heads", *arguments, "--address", self.address, "--json")
-        answer: dict[str, Any] = json.loads(tool.communicate()[0])
-        return answer
-
-    def logs(self) -> dict[str, str]:
-        """The text of each log file of all nodes, ended ones too."""
-        files = sorted(Path(self._root).glob("*/*/logs/*"))
-        return {str(file.relative_to(self._root)): file.read_text(errors="replace") for file in files if file.is_file()}
-
-    def make_leader(self, index: int) -> None:
-        def leads() -> bool:
-            answer = self.ask_heads("transfer", self.heads[index])
-            rows = answer.get("heads") or self.ask_heads("list")["heads"]
-            return any(row["role"] == "leader" and row["endpoint"].endswith(self.heads[index]) for row in rows)
-
-        wait_until(leads, what=f"head {index} to lead")
 
 
 def read_line(process: subprocess.Popen[str]) -> str:
