@@ -17,6 +17,9 @@ from support.processes import ROOT
 
 from ftray.cluster_utils import free_ports
 
+RELEASES = ("c9b2a70", "790a4a6", "5f46064", "5331cec", "bb2c3bf")
+"""The commits of all releases, oldest first."""
+
 
 def extract(commit: str, folder: Path) -> Path:
     """Writes a release's package into a directory, and returns the directory."""

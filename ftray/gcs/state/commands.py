@@ -482,8 +482,7 @@ def decode_command(data: bytes | memoryview) -> AnyCommand:
         raise CommandError("an empty command: the sender must send what encode_command returns")
     if view[0] != COMMAND_VERSION:
         raise CommandVersionError(
-            f"a command in version {view[0]} of the format, but this process speaks {COMMAND_VERSION}: "
-            "run the same version of ftray on all nodes"
+            f"a command in version {view[0]} of the format, but this release reads {COMMAND_VERSION}"
         )
     try:
         command: AnyCommand = _decode(view[1:])

@@ -16,15 +16,12 @@ from typing import Any
 import pytest
 from support.processes import ROOT, wait_until
 from support.programs import stored_data
-from support.release_cluster import ReleaseCluster, wait_ready
+from support.release_cluster import RELEASES, ReleaseCluster, wait_ready
 
 from ftray.gcs.journal import HEADS_JOURNAL_NAME
 from ftray.gcs.journal_format import HEADER_BYTES, decode_header
 
 pytestmark = [pytest.mark.needs("history"), pytest.mark.slow, pytest.mark.timeout(180)]
-
-RELEASES = ("c9b2a70", "790a4a6", "5f46064", "5331cec", "bb2c3bf")
-"""The commits of all releases, oldest first."""
 
 CREATE_DETACHED_ACTORS = """
 import dataclasses, enum, functools, sys

@@ -43,7 +43,7 @@ def node(**changes: Any) -> bytes:
 BAD: dict[str, tuple[bytes, Code, str]] = {
     "nothing": (b"", Code.INVALID, "empty command"),
     "a version and nothing": (VERSION, Code.INVALID, "not valid MessagePack"),
-    "a newer version": (bytes([COMMAND_VERSION + 1]) + PUT[1:], Code.INVALID, "same version of ftray on all nodes"),
+    "a newer version": (bytes([COMMAND_VERSION + 1]) + PUT[1:], Code.INVALID, "this release reads 1"),
     "an unknown type": (packed(999, b"x"), Code.INVALID, "unknown type 999"),
     "no type": (packed(), Code.INVALID, "malformed|not valid"),
     "a type that is a list": (packed([20], "ns", b"k"), Code.INVALID, "malformed"),
