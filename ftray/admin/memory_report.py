@@ -39,8 +39,8 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
     return {
         "node_id": answer["node_id"],
         "store": answer["store"],
-        "monitor": answer.get("monitor", {}),
-        "nodes": [{"node_id": x["node_id"], "store": x["store"], "monitor": x.get("monitor", {})} for x in answers],
+        "monitor": answer["monitor"],
+        "nodes": [{"node_id": x["node_id"], "store": x["store"], "monitor": x["monitor"]} for x in answers],
         "pinned_bytes": join.pinned_bytes,
         "reachable_bytes": join.reachable_bytes,
         "processes": [
@@ -72,7 +72,7 @@ class _Join:
         self.pinned_bytes = 0
         self.reachable_bytes = 0
         self._stored = {worker_id: set(reply["stored"]) for worker_id, reply in self.known.items()}
-        self._expected = {worker_id: set(reply.get("expected", ())) for worker_id, reply in self.known.items()}
+        self._expected = {worker_id: set(reply["expected"]) for worker_id, reply in self.known.items()}
         self._pinned = {worker_id: set(reply["pinned"]) for worker_id, reply in self.known.items()}
         self._holders: dict[str, dict[str, dict[str, Any]]] = {}
         self._sizes: dict[str, dict[str, Any]] = {}

@@ -34,7 +34,7 @@ class Ledger:
         self.entries.append(Entry(amount))
         return sum(each.amount for each in self.entries)
 
-@ftray.remote(num_cpus=0)
+@ftray.remote(num_cpus=0, max_restarts=-1)
 class Plain:
     def add(self, amount):
         return amount

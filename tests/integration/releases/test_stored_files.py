@@ -193,7 +193,7 @@ def test_a_head_starts_on_all_that_a_release_has_stored(commit: str, release: Pa
 
 
 @pytest.mark.parametrize(
-    "commit", [RELEASES[0], *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[1:-1]), RELEASES[-1]]
+    "commit", [*(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[:-1]), RELEASES[-1]]
 )
 def test_three_heads_start_on_the_snapshots_of_a_release(commit: str, release: Path, cluster: ReleaseCluster) -> None:
     def start_heads(release: Path) -> list[subprocess.Popen[str]]:

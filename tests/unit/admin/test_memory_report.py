@@ -21,7 +21,7 @@ def reference(object_id: str, *, owned: bool = True, state: str = "store", size:
 def process(worker_id: str, kind: str, *rows: Any, pinned: tuple[str, ...] = ()) -> dict[str, Any]:
     stored = [row["object_id"] for row in rows if row["owned"] and row["state"] == "store"]
     totals = {"objects": len(rows), "owned": 0, "pending": 0, "inline_bytes": 0, "store_bytes_owned": 0}
-    said = {"totals": totals, "rows": list(rows), "stored": stored, "pinned": list(pinned)}
+    said = {"totals": totals, "rows": list(rows), "stored": stored, "expected": [], "pinned": list(pinned)}
     pid = {DRIVER: 1, WORKER: 2}[worker_id]
     return {"worker_id": worker_id, "pid": pid, "kind": kind, "running": "", "error": "", "answer": said}
 
@@ -34,7 +34,7 @@ def stored(object_id: str, *, owner: str = DRIVER, primary: bool = True, size: i
 
 
 def answer(*processes: Any, objects: tuple[Any, ...] = ()) -> dict[str, Any]:
-    return {"node_id": "n", "processes": list(processes), "objects": list(objects), "store": {}}
+    return {"node_id": "n", "processes": list(processes), "objects": list(objects), "monitor": {}, "store": {}}
 
 
 def test_what_is_held_as_it_should_be_has_no_problem() -> None:
