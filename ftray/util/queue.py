@@ -435,7 +435,7 @@ class _QueueActor:
         registered[cls] = reducer
 
     def open_channel(self, path: str) -> bool:
-        """Connects to a handle, unless this actor could restart. A detached one does so after a drain."""
+        """Connects to a handle, unless this actor could restart or is detached."""
         core = get_core()
         creation = core.execution and core.execution.state.creation
         if not creation or creation.max_restarts or core.runtime.detached:
