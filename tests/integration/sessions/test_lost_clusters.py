@@ -73,7 +73,7 @@ def expect_end(reason):
 def test_a_driver_learns_of_the_stop_and_joins_the_next_cluster(machines, has_node, flags, reason):
     there, here, port = machines
     address = f"127.0.0.1:{port}"
-    there.start_head("--port", str(port), *SMALL_STORE)
+    there.start_head("--throwaway", "--port", str(port), *SMALL_STORE)
     if has_node:
         here.run("start", "--address", address, "--num-cpus", "0", *SMALL_STORE)
     first = serve_request(address)
@@ -86,7 +86,7 @@ def test_a_driver_learns_of_the_stop_and_joins_the_next_cluster(machines, has_no
         with pytest.raises(LocalRayletDiedError, match=reason):
             start_a_local_session()
 
-    there.start_head("--port", str(port), *SMALL_STORE)
+    there.start_head("--throwaway", "--port", str(port), *SMALL_STORE)
     assert serve_request(address).node_id != first.node_id
 
 

@@ -276,6 +276,7 @@ def test_a_started_head_reports_its_role(more: dict[str, Any], said: str, capsys
     answer = {
         "head": True, "new_cluster": False, "waits_as": "", "node_id": "ab" * 16, "pid": 7, "address": "a:1",
         "session_root": "/r", "token_file": "/r/t", "session_dir": "/r/s", "dashboard_url": "",
+        "gcs_dir": "/state", "resumed": False,
     }  # fmt: skip
     start_cli._show({**answer, **more}, blocking=False)
     assert said in click.unstyle(capsys.readouterr().out)

@@ -49,6 +49,7 @@ NOT_SIMULATED = {
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py",),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),
+    "the state folder": ("session/state_folder.py",),
     "copies for runs under test": ("session/checkpoint_copies.py",),
     "measuring": ("session/machine.py", "memory/usage.py", "worker/execution/usage_meter.py"),
     "runtime environments": (
