@@ -25,7 +25,7 @@ import cloudpickle
 
 from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
-from ftray.serialization import by_value, deferred_names
+from ftray.serialization import by_value, class_skeletons, deferred_names
 from ftray.serialization.libraries import array_attributes, data_classes, has_numpy_pickle, reduce_data
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
@@ -150,7 +150,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return NotImplemented  # so that the pickler uses its dispatch table
         if callable(obj) and (kind is FunctionType or issubclass(kind, type)):
             try:
-                parts = super().reducer_override(obj)
+                parts = NotImplemented if id(obj) in _HELPER_IDS else super().reducer_override(obj)
             except Exception:
                 if isinstance(vars(obj).get("__slots__"), str):
                     parts = by_value.reduce_with_slot_in_tuple(super().reducer_override, obj)
@@ -191,6 +191,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _uses_getstate(self, kind: Any) -> bool:
         has_default = kind.__reduce_ex__ is object.__reduce_ex__ and kind.__reduce__ is object.__reduce__
         return has_default and kind not in self.dispatch_table and kind.__name__ not in _PANDAS_TYPES
+
+
+_HELPER_IDS = frozenset(map(id, (type, object, bool, int, float, str, bytes, tuple, list, dict))).union(
+    id(each)
+    for module in (by_value, class_skeletons, cloudpickle.cloudpickle)
+    for each in vars(module).values()
+    if type(each) is FunctionType and each.__globals__ is vars(module)
+)
+"""What most pickles of code name. Finding out that these can be imported would take a fifth of the time."""
 
 
 def _reduce_once(obj: Any, states: States) -> Any:
@@ -300,7 +309,7 @@ _reduce_code_nameless = _CLOUDPICKLE_TABLE[CodeType]
 def _reduce_code(code: CodeType) -> Any:
     """Keeps the file name, which cloudpickle drops, so that task tracebacks show it and its lines."""
     rebuild, args = _reduce_code_nameless(code)
-    return rebuild, tuple(file_of(code) if arg == "<dynamic-code>" else arg for arg in args)
+    return rebuild, tuple([file_of(code) if arg == "<dynamic-code>" else arg for arg in args])
 
 
 _CLOUDPICKLE_TABLE[CodeType] = _reduce_code
