@@ -338,6 +338,9 @@ class StoreClient:
                 runtime.check_open()  # The ledger's page may have another use by now.
                 loan.record(size, object_id, owner, owner_node)
                 self._on_written(object_id, Pin(offset, size), keep)
+        except (OSError, ValueError):
+            runtime.check_open()
+            raise
         finally:
             self._loan_in_use = False
 
