@@ -1,4 +1,4 @@
-"""Hides the values of `env_vars`, and credentials in URLs, in the text that a viewer is served.
+"""Hides the values of `env_vars`, named secrets and credentials in URLs, in the text that a viewer is served.
 
 Role: pure. Each hidden byte becomes `*`, so the offsets and lines of a log stay the same for all readers.
 
@@ -8,6 +8,7 @@ Rejected: masking when a log is written (those who have the cluster's token need
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Any, TypeVar
@@ -30,6 +31,12 @@ TEXT_FIELDS = frozenset(
 )  # fmt: skip
 """The fields of records and answers that have free text. Others hold ids, addresses and states, which tools need."""
 _WORD_BYTES = 4
+_NAMED_SECRET = re.compile(
+    r"(?:(?:PASSWORD|PASSWD|TOKEN|SECRET|KEY|CREDENTIALS)(?:=|['\"]: ?)"
+    r"|--(?:\w{1,20}-){0,3}(?:password|token|secret|key)[= ])"
+    r"['\"]?([^\s'\"-][^\s'\"]{3,1023})"
+)
+"""Matches a secret in a command line, or in a printed environment, which also has the node's own variables."""
 
 
 def values_to_hide(variables: Mapping[str, str]) -> set[bytes]:
@@ -50,7 +57,8 @@ class Mask:
         self._margin = max((CREDENTIALS_CHARS_MAX, *map(len, self._values)))
 
     def data(self, data: bytes) -> bytes:
-        spans = credential_spans(data.decode("latin-1"))
+        text = data.decode("latin-1")
+        spans = credential_spans(text) + [match.span(1) for match in _NAMED_SECRET.finditer(text)]
         words = set(_words(data))
         for value in self._values:
             # A search for each of thousands of values would stall the node, and this test rules out nearly all.

@@ -30,9 +30,11 @@ from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
+from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core, core_or_none, process
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.interrupts import deliver_after_pickling
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
@@ -222,6 +224,8 @@ class RemoteFunction(Runs[F]):
         arity = self._arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
+        if deferred:  # A loop of calls leaves the runtime too briefly for the retries of a signal to meet it outside.
+            deliver_after_pickling()
         options = self._task_options.for_repeated_parent if context.is_repeated else self._task_options
         now_s = system.wall_time()
         if directory := runtime.directory.for_call(now_s):

@@ -26,6 +26,11 @@ def test_short_value_is_hidden_only_if_its_name_suggests_a_secret() -> None:
     assert mask.data(b"test 1234 north-east") == b"test **** **********"
 
 
+def test_secret_that_its_name_marks_is_hidden_without_being_known() -> None:
+    text = b"API_KEY=abcd x --db-password efgh --token --fast {'AWS_SECRET_ACCESS_KEY': 'ijkl'} KeyError: 'name'"
+    assert mask_of().data(text) == text.replace(b"abcd", b"****").replace(b"efgh", b"****").replace(b"ijkl", b"****")
+
+
 def test_value_is_hidden_however_python_prints_it() -> None:
     variables = {"A": 'quote"and\\slash-ä', "B": "first-line\nsecond-line"}
     printed = f"{variables} {json.dumps(variables)} {variables['A']}\n(task) first-line\n(task) second-line".encode()

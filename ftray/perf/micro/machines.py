@@ -13,7 +13,6 @@ import socket
 import tempfile
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from ftray.chaos.machines import Machines, MachinesError, why_not
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import PUT_BYTES, Samples, pid_in
 from ftray.perf.micro.nodes import SPARE, Nodes, reconstructions, socket_transfers, transfers
-from ftray.wire import tls_throwaway
 
 
 class NodesOnMachines(Nodes):
@@ -70,29 +68,31 @@ def namespaces() -> Iterator[Machines]:
         yield machines
 
 
-def transfer(system: Any) -> Samples:
+def transfer(system: Any, encrypts: bool = False) -> Samples:
     """Gigabytes per second from one machine to a task on another."""
+    os.environ["FTRAY_ENCRYPT_LINKS"] = str(int(encrypts))
     with namespaces() as machines, NodesOnMachines(system, machines) as nodes:
         for count, rate in enumerate(transfers(nodes), start=1):
             assert nodes.received_bytes("node2") >= count * PUT_BYTES, "the object did not cross the network"
             yield rate
 
 
-def bare_socket() -> Samples:
-    """Gigabytes per second over a TLS connection between two machines."""
+@contextlib.contextmanager
+def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """The server's and the client's end of a connection between two machines."""
     with namespaces() as machines:
         with machines.inside("node1"):
             listener = socket.create_server((machines.address("node1"), 0))
         with listener, machines.inside("node2"):
-            receiver = socket.create_connection(listener.getsockname())
-            sender, _ = listener.accept()
-        with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
-            os.mkdir(f"{folder}/sockets")
-            context, _ = tls_throwaway.server_context(folder)
-        with ThreadPoolExecutor(1) as pool:
-            accepted = pool.submit(context.wrap_socket, sender, server_side=True)
-            receiver = tls_throwaway.client_context().wrap_socket(receiver)
-        yield from socket_transfers(accepted.result(), receiver)
+            client = socket.create_connection(listener.getsockname())
+            server, _ = listener.accept()
+        yield server, client
+
+
+def bare_socket() -> Samples:
+    """Gigabytes per second over a plain connection between two machines."""
+    with connection() as (sender, receiver):
+        yield from socket_transfers(sender, receiver)
 
 
 def retry(system: Any) -> Samples:

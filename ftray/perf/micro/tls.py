@@ -1,20 +1,23 @@
-"""The cost of TLS: rates with it, as a share of the same rates without it.
+"""The cost of TLS: rates of calls as a share of those without it, and transfers beside a bare TLS socket.
 
-Role: as `machines.py`. Each sample measures one cluster without TLS and then one with it.
+Role: as `machines.py`. Each sample of a share measures one cluster without TLS and then one with it.
 """
 
 from __future__ import annotations
 
 import os
 import statistics
+import tempfile
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any
 
-from ftray.perf.micro import remote
-from ftray.perf.micro.machines import NodesOnMachines, namespaces
+from ftray.perf.micro import machines, remote
+from ftray.perf.micro.machines import NodesOnMachines, connection, namespaces
 from ftray.perf.micro.measures import Samples, rates
-from ftray.perf.micro.nodes import PLACES, TASKS, Nodes, transfers
+from ftray.perf.micro.nodes import PLACES, TASKS, Nodes, socket_transfers
+from ftray.wire import tls_throwaway
 
 SAMPLES = 3
 """The number of samples that are taken on each cluster."""
@@ -36,7 +39,7 @@ class _SeparateNodes(NodesOnMachines):
 def _shares(system: Any, measure: Callable[[Nodes], Samples], bytes_min: int) -> Samples:
     def rate(encrypts: bool) -> float:
         os.environ["FTRAY_ENCRYPT_LINKS"] = str(int(encrypts))
-        with namespaces() as machines, _SeparateNodes(system, machines) as nodes:
+        with namespaces() as network, _SeparateNodes(system, network) as nodes:
             found = statistics.median(islice(measure(nodes), SAMPLES))
             assert nodes.received_bytes("node2") >= bytes_min, "the work did not cross the network"
             return found
@@ -68,5 +71,17 @@ def calls(system: Any) -> Samples:
 
 
 def transfer(system: Any) -> Samples:
-    """A large object from one machine to a task on another."""
-    return _shares(system, transfers, 100_000_000)
+    """Gigabytes per second from one machine to a task on another."""
+    return machines.transfer(system, encrypts=True)
+
+
+def bare_socket() -> Samples:
+    """Gigabytes per second over Python's own TLS socket between two machines."""
+    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
+        os.mkdir(f"{folder}/sockets")
+        context, _ = tls_throwaway.server_context(folder)
+    with connection() as (sender, receiver):
+        with ThreadPoolExecutor(1) as pool:
+            accepted = pool.submit(context.wrap_socket, sender, server_side=True)
+            receiver = tls_throwaway.client_context().wrap_socket(receiver)
+        yield from socket_transfers(accepted.result(), receiver)
