@@ -225,9 +225,9 @@ class Watch:
 
     def _add_items(self, space: dict[Any, Any]) -> list[Any]:
         items = list(dict.items(space))
-        size = len(items)
+        keys = list(space)
         self._bindings += [(space, key, item) for key, item in items]
-        self._checks.append(lambda: len(space) == size)
+        self._checks.append(lambda: list(space) == keys)
         return [item for _, item in items]
 
     def _add_attributes(self, value: Any) -> list[Any]:

@@ -145,7 +145,8 @@ def test_threads_have_their_results_after_the_main_thread_has_ended() -> None:
         threading.Thread(target=work).start()
     """) as driver:
         assert driver.out.splitlines() == ["results 100001", "callback 100000"]
-        assert not driver.err
+        assert len(driver.err.splitlines()) == 1
+        assert "1 unfinished task (sleep)" in driver.err
 
 
 def test_shutdown_tells_those_who_wait() -> None:

@@ -37,6 +37,7 @@ NOTICED = {
     "item": ("x = {'rate': 1}" + READS_X, "x['rate'] = 1.0"),
     "nested item": ("x = {'a': ([1],)}" + READS_X, "x['a'][0][0] = 2"),
     "defaultdict": ("x = collections.defaultdict(int)" + READS_X, "x['a'] += 1"),
+    "order of a dict": ("x = collections.OrderedDict(a=1, b=2)" + READS_X, "x.move_to_end('a')"),
     "list": ("x = [1, 2]" + READS_X, "x.reverse()"),
     "set": ("x = {1}" + READS_X, "x.add(2)"),
     "length of a large list": ("x = list(range(9999))" + READS_X, "x.append(1)"),
