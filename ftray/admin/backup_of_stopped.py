@@ -44,7 +44,7 @@ def back_up_directories(directories: Sequence[Path], path: str, release: str) ->
         if journal is not None:
             try:
                 replayed.append(_replay(journal))
-            except (GcsError, OSError, msgspec.DecodeError) as error:
+            except (BackupError, GcsError, OSError, msgspec.DecodeError) as error:
                 problems.append(f"the journal of {directory.name} cannot be read: {error}")
     if not replayed:
         if problems:

@@ -225,7 +225,7 @@ def restore_command(file: str, dry_run: bool, address: str | None, session_root:
     if not dry_run:
         effects = _effects_of_restore(cluster, file) if will_ask() else []
         confirm_on(cluster, session_root, address, f"Restore {click.format_filename(file)}", *effects)
-    backups = []
+    backups: list[str] = []
 
     def keep_backup(stopped: set[bytes]) -> None:
         try:
