@@ -168,7 +168,7 @@ for name in ("site-packages", "app"):
 with Cluster(heads=1, nodes=0, head_num_cpus=1) as cluster:
     os.environ.update(cluster.environ)
     cell("import ftray, mine; ftray.init()")
-    cell("look = ftray.remote(lambda name: (__import__(name).X, '/jobs/' in __import__(name).__file__))")
+    cell("look = ftray.remote(lambda name: (__import__(name).X, '/job-files/' in __import__(name).__file__))")
     assert cell("ftray.get(look.remote('mine'))")[0] == (1, True)
     for name in ("mine", "added"):
         (folder / "app" / f"{name}.py").write_text("X = 22")
