@@ -17,6 +17,7 @@ from ftray.ownership.objects import ObjectTable
 from ftray.ownership.references import Entry, Forgot, ReferenceTable
 from ftray.wire.busy_poll import BusyPoller
 from ftray.wire.reactor import Reactor
+from ftray.worker.runtime.current_directory import current_directory
 from ftray.worker.runtime.state import Runtime
 
 
@@ -68,6 +69,7 @@ class ClientRuntime(Runtime):
     def __init__(self, dialler: Dialler, on_end: Callable[[Exception], None]) -> None:
         super().__init__(Config(), b"", b"", is_driver=True)
         self.reactor = timers = _Timers(self.config, b"", b"", self.lock, "client", opened=False)
+        self.directory.home = current_directory()
         self.table = _ClientTable(self)
         self.entries = self.table.entries
         self.states = ObjectTable(self.entries)

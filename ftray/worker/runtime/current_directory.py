@@ -31,7 +31,7 @@ class CurrentDirectory:
     __slots__ = ("_asked_s", "_burst_s", "_calls", "_count", "_named", "home")
 
     def __init__(self) -> None:
-        self.home = current_directory()
+        self.home = ""
         """The directory of the calls that name none: where the driver was at `init`, or a worker after its setup."""
         self._calls: Any = chdir_calls() if system.owns_interpreter else SimpleNamespace(count=0, is_complete=False)
         self._burst_s = BURST_S if self._calls.is_complete else 0.0

@@ -22,7 +22,7 @@ from ftray.ownership.references import ReferenceTable
 from ftray.wire.internal_errors import end_worker, log_error
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.current_directory import CurrentDirectory
+from ftray.worker.runtime.current_directory import CurrentDirectory, current_directory
 from ftray.worker.runtime.escapes import EscapeRecorder, SuccessorHooks
 from ftray.worker.runtime.observer import TaskObserver, both, process_observers
 
@@ -124,6 +124,7 @@ class Runtime:
         """Makes this the runtime of the calling process. Raises OSError."""
         self.worker_id = self.table.worker_id = worker_id
         self.endpoint = endpoint
+        self.directory.home = current_directory()
         self.reactor.open()
 
     def observe(self, observer: TaskObserver) -> None:

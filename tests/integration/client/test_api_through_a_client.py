@@ -20,7 +20,7 @@ OTHERS = (
     "objects/test_refcount", "tasks/test_arguments", "tasks/test_bad_input", "tasks/test_cancel", "tasks/test_context",
     "tasks/test_errors", "tasks/test_first_errors", "tasks/test_fixed_returns", "tasks/test_generators",
     "util/test_dask", "util/test_executor", "util/test_joblib", "util/test_util_completion", "util/test_util_pool",
-    "util/test_util_queue", "actors/test_actor_features",
+    "util/test_util_queue", "actors/test_actor_features", "tasks/test_changed_globals", "tasks/test_directories",
 )  # fmt: skip
 
 

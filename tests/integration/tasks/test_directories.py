@@ -98,7 +98,7 @@ def test_a_change_within_a_burst_is_seen_however_chdir_was_imported(is_imported_
         directory = CurrentDirectory()
         if not {is_imported_early}:
             from os import chdir
-        assert directory.for_call(0.0) == ""
+        assert directory.for_call(0.0) == os.getcwd()
         chdir("/proc")
         assert directory.for_call(0.0) == "/proc"
 
