@@ -31,7 +31,7 @@ def test_selection_equals_filtering_every_row(batches, filters, limit, prefix):
             [1.0] * count, [2.0] * count, [5] * count,
         )  # fmt: skip
         rows += map(finished.row, range(count))
-        report = TaskReport("job", [], count, msgspec.msgpack.encode(finished), [])
+        report = TaskReport("job", [], count, msgspec.msgpack.encode(finished), [], 0, 0, [], [], {})
         store.on_report(b"owner", report)
     query = TaskQuery(parse_filters([(key, sign, value) for (key, value), sign in filters], TASK_KEYS), limit, prefix)
     expected = [row for row in reversed(rows) if query.admits(row)]

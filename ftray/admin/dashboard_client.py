@@ -150,8 +150,8 @@ class Transport:
     def _send(
         self, server: Server, method: str, path: str, timeout: httpx.Timeout, options: dict[str, Any]
     ) -> httpx.Response:
-        token = self._given_token if self._authorized else server.present_token()
-        if token and server.url.startswith("http:"):
+        token = self._given_token or server.present_token()
+        if token and (server.url.startswith("http:") or "authorization" in self._http.headers):  # That is a proxy's.
             return self._sealed.request(server.url, token, method, path, timeout, **options)
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         return self._http.request(method, server.url + path, headers=headers, timeout=timeout, **options)

@@ -40,10 +40,11 @@ class SealedClient:
         content = b"".join((sealer.begin(head), sealer.seal(body), sealer.end()))
         headers = {"content-type": sealing.CONTENT_TYPE}
         outer = self._http.post(url + sealing.PATH, content=content, headers=headers, timeout=timeout)
-        if outer.headers.get("www-authenticate") == 'Bearer realm="ftray"':  # It does not know the route.
+        challenge = outer.headers.get("www-authenticate", "")
+        if challenge == sealing.BEARER:
             raise ProtocolVersionError(release_mismatch(f"the dashboard at {url}", b""))
-        if outer.status_code == httpx.codes.NOT_FOUND:  # Callers would take it for the answer to their request.
-            raise httpx.DecodingError(f"it has no route {sealing.PATH}, which a proxy must pass on to the dashboard")
+        if challenge == sealing.BEARER_OR_SEALED or outer.status_code == httpx.codes.NOT_FOUND:
+            raise httpx.DecodingError(f"it has no route {sealing.PATH}: check the address's path, and that of a proxy")
         if outer.is_error:
             return outer
         opener = Opener([token], sealer.salt)

@@ -28,6 +28,7 @@ from ftray.dashboard.credentials import Credentials, accepted_credentials
 from ftray.dashboard.replies import Access, error_reply
 from ftray.wire.endpoints import is_name
 from ftray.wire.keyring import Keyring
+from ftray.wire.sealing import BEARER_OR_SEALED
 from ftray.wire.tokens import VIEWER_REFUSAL
 
 KEY_HEADER = "x-ftray-key"
@@ -119,7 +120,7 @@ class Guard:
                 return RedirectResponse("login", 303)
             problem = "the token is not this cluster's" if "authorization" in headers else "this route needs the token"
             remedy = "send `Authorization: Bearer TOKEN` with the content of a head's token file"
-            raise HTTPException(401, f"{problem}: {remedy}", {"www-authenticate": 'Bearer realm="ftray"'})
+            raise HTTPException(401, f"{problem}: {remedy}", {"www-authenticate": BEARER_OR_SEALED})
         is_limited = level is Access.API and credentials is not None and credentials.is_viewer
         if is_limited and (scope.get("method", "GET"), path) not in viewers.ROUTES:
             raise HTTPException(403, VIEWER_REFUSAL)

@@ -39,7 +39,7 @@ class SealedRequests:
         try:
             head = await exchange.read_head()
         except (ValueError, HTTPException, trio.TooSlowError):
-            headers = {"www-authenticate": "Sealed"}
+            headers = {"www-authenticate": sealing.SEALED}
             refusal = error_reply(401, "the request is not sealed with this cluster's token", headers)
             return await refusal(scope, outer.receive, outer.send)
         app = self._choose(head, exchange.opener)

@@ -33,6 +33,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.admission import Admission, driver_reachability_error, reachability_warning
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.encryption_switch import settle_encryption
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
 from ftray.session.own_address import ANYWHERE, LOOPBACK, address_for_peers, default_route_address, listen_address
@@ -197,15 +198,9 @@ class Joiner:
         cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
         settings.pop("spill_free_percent", None)  # It suits a head's disk, and could prevent all spilling here.
         settings.setdefault("hash_seed", self._reactor.config.hash_seed)  # Clusters of 0.2.0 have stored none.
-        # A cluster must not stay unencrypted for ever because its first head was once started with --no-tls.
-        encrypts = self._reactor.config.encrypt_links
-        if self._spec.head and settings.get("encrypt_links") != encrypts:
-            settings["encrypt_links"] = encrypts
-            value = msgspec.msgpack.encode((cluster_id, settings))
-            with self._services.locked():
-                self._gcs.command(KvPut(CLUSTER, b"id", value, True), lambda result: None)
-        config = config_from({}, {**settings_of_cluster(settings), **self._spec.config})
         with self._services.locked():
+            settle_encryption(self._reactor, self._gcs, self._spec, cluster_id, settings)
+            config = config_from({}, {**settings_of_cluster(settings), **self._spec.config})
             self._info.cluster_id = self._reactor.cluster_id = cluster_id
             self._reactor.config = config
             if self._hosting is not None:

@@ -19,9 +19,10 @@ import stat
 import zlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ftray.masking import Mask
+if TYPE_CHECKING:
+    from ftray.masking import Mask
 
 CHUNK_BYTES = 1 << 20
 CHUNK_BYTES_MAX = 4 << 20

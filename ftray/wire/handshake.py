@@ -116,8 +116,8 @@ def release_mismatch(other: str, release: bytes) -> str:
     stated = visible(release.rstrip(b"\0").decode("ascii", "replace")) or "0.3.0 or earlier"
     return (
         f"{other} runs ftray {stated}, but this process runs {RELEASE.decode()}, and a cluster runs one release. "
-        "Install the cluster's release here. To upgrade the cluster instead, stop all its heads and nodes, install "
-        "the new release on them, and start them again"
+        "Install the same release on both. To upgrade a cluster, stop all its heads and nodes, install the new "
+        "release on them, and start them again"
     )
 
 
@@ -268,7 +268,7 @@ class ClientHandshake:
 
 def _refusal_error(status: int, form: int, release: bytes) -> Exception:
     if status == WRONG_VERSION or (status == TLS_REQUIRED and form != FORMAT):
-        return ProtocolVersionError(release_mismatch("the cluster", release))
+        return ProtocolVersionError(release_mismatch("the node at that address", release))
     if status == WRONG_CLUSTER:
         return AuthenticationError(OTHER_CLUSTER)
     if status == NOT_FOR_VIEWERS:

@@ -24,6 +24,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 PATH = "/api/sealed"
 CONTENT_TYPE = "application/x-ftray-sealed"
+SEALED = "Sealed"
+BEARER = 'Bearer realm="ftray"'
+BEARER_OR_SEALED = f"{BEARER}, {SEALED}"
+"""The challenges of a status 401: at `PATH`, of a release that does not know it, and at any other path."""
 SALT_BYTES = 32
 RECORD_BYTES = 64 << 10
 AGE_S_MAX = 15 * 60

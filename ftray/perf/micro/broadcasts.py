@@ -17,7 +17,6 @@ from typing import Any, NoReturn
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import PUT_BYTES, SETTLE_S, Samples
 from ftray.perf.micro.nodes import NODES, Nodes, shared_block
-from ftray.store.arena import memory_file
 
 RECEIVERS = 8
 WARM_UPS = 2
@@ -68,8 +67,7 @@ def copies() -> Samples:
 def _copy(source: int, asked: socket.socket) -> NoReturn:
     """A copier process: makes one copy per byte received."""
     try:
-        target = memory_file("ftray-perf-to", PUT_BYTES)
-        os.ftruncate(target, PUT_BYTES)
+        target = shared_block()
         with mmap.mmap(source, PUT_BYTES) as given, mmap.mmap(target, PUT_BYTES) as taken, memoryview(given) as view:
             taken[:] = view
             while asked.recv(1):

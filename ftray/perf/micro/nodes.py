@@ -21,7 +21,6 @@ from ftray.cluster_utils import Cluster
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import PUT_BYTES, SETTLE_S, Samples, init_arguments, rates
 from ftray.session import signals
-from ftray.store.arena import memory_file
 
 NODES = 4
 TASKS = 5_000
@@ -212,6 +211,8 @@ def reconstructions(nodes: Nodes) -> Samples:
 
 def shared_block() -> int:
     """A descriptor of `PUT_BYTES` of shared memory that was written before, as in an object store in use."""
+    from ftray.store.arena import memory_file  # The interpreter of a baseline lacks its dependencies.
+
     fd = memory_file("ftray-perf", PUT_BYTES)
     os.ftruncate(fd, PUT_BYTES)
     with mmap.mmap(fd, PUT_BYTES) as mapped:

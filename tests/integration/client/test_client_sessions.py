@@ -178,7 +178,7 @@ def test_a_client_is_told_why_it_is_refused(cluster: Cluster, tunnel: Tunnel, mo
         ftray.init(f"ftray+http://{cluster.address}", trace=True)
     with monkeypatch.context() as patch:
         patch.setattr(handshake, "RELEASE", b"9.9")
-        check(ProtocolVersionError, f"the cluster runs ftray {ftray.VERSION}, but this process runs 9.9")
+        check(ProtocolVersionError, f"the node at that address runs ftray {ftray.VERSION}, but this process runs 9.9")
     monkeypatch.setattr(handshake, "PYTHON_MINOR", 99)
     check(ProtocolVersionError, f"runs Python 3.99, but the cluster runs Python 3.{sys.version_info.minor}")
     tunnel.cut()

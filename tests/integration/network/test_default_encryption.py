@@ -11,6 +11,7 @@ import threading
 import pytest
 from support.certificates import made
 from support.clients import Tunnel, client_of, head_address
+from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
@@ -111,7 +112,7 @@ def test_a_relay_that_ends_tls_cannot_pose_as_the_node(cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_head_that_starts_without_the_flag_turns_encryption_on_for_new_nodes(monkeypatch):
+def test_a_head_that_starts_without_the_flag_turns_encryption_on_for_all_nodes(monkeypatch):
     def is_plain(endpoint):
         with Tunnel(endpoint.removeprefix("tcp:"), records=True) as tunnel:
             with ToolClient(f"tcp:127.0.0.1:{tunnel.port}", bytes.fromhex(cluster.token)) as client:
@@ -129,8 +130,10 @@ def test_a_head_that_starts_without_the_flag_turns_encryption_on_for_new_nodes(m
         monkeypatch.delenv("FTRAY_ENCRYPT_LINKS")
         for name, value in cluster.environ.items():
             monkeypatch.setenv(name, value)
-        assert is_plain(new_node())
+        running = new_node()
+        assert is_plain(running)
         cluster.kill_head(2)
         cluster.restart_head(2)
         assert not is_plain(cluster.endpoints[2])
         assert not is_plain(new_node())
+        wait_until(lambda: not is_plain(running))

@@ -37,6 +37,6 @@ def test_nodes_drivers_and_commands_of_another_release_are_refused(release_at, i
         for machine in ("head", "other"):
             errors.append(cluster.python(joining, machine, "-c", COUNT_NODES, address).communicate()[0])
         errors.append(cluster.python(joining, "other", "-c", COUNT_NODES, f"ftray://{address}").communicate()[0])
-        advice = "Install the cluster's release here" if is_head_older else "install the same ftray version on both"
+        advice = "Install the same release on both" if is_head_older else "install the same ftray version on both"
         assert [error for error in errors if advice not in error] == []
         assert cluster.python(running, "head", "-c", COUNT_NODES, address).communicate()[0] == "1\n"

@@ -332,6 +332,11 @@ def test_a_client_with_a_wrong_clock_learns_the_servers_time(client, monkeypatch
     assert send_sealed(client, "POST", "/echo", json={}).status_code == 200
 
 
+def test_a_wrong_path_in_the_address_is_named(client):
+    with pytest.raises(httpx.DecodingError, match="check the address's path"):
+        SealedClient(client).request(f"{client.base_url}/jobs", TOKEN.hex(), "GET", "/echo", httpx.Timeout(20))
+
+
 def test_the_key_of_a_tunnel_opens_nothing_else(client):
     headers = {"authorization": f"Tunnel {tunnel_key(TOKEN)}"}
     assert status_of(client, "GET /echo", headers) == status_of(client, "GET /talk", WEBSOCKET | headers) == 401

@@ -18,7 +18,11 @@ CHUNKS = [bytes([number]) * 4096 for number in range(1, 21)]
 SIZE = sum(map(len, CHUNKS))
 
 
-class Source:
+class Plain:
+    checksum = staticmethod(xxh3_64_intdigest)
+
+
+class Source(Plain):
     """A connection on which everything is there already, so that nobody ever waits for it."""
 
     def __init__(self, events: list[str]) -> None:
@@ -33,7 +37,7 @@ class Source:
         self.events.append("in")
 
 
-class Sink:
+class Sink(Plain):
     """A connection that takes all at once."""
 
     def __init__(self, events: list[str]) -> None:
@@ -42,8 +46,8 @@ class Sink:
     async def send_all(self, data: bytes) -> None:
         pass
 
-    async def copy(self, fd: int, offset: int, count: int) -> None:
-        self.events.append("out")
+    async def copy(self, view: memoryview, fd: int, offset: int) -> None:
+        self.events += ["out"] * (view.nbytes // len(CHUNKS[0]))
 
 
 @pytest.fixture

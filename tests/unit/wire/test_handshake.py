@@ -147,7 +147,7 @@ def test_a_server_refuses_another_release_and_states_its_own(hello: bytes, named
     ],
 )
 def test_a_client_names_both_releases_and_the_remedy(status: int, form: int, release: bytes, named: str) -> None:
-    words = f"the cluster runs ftray {named}, but this process runs {VERSION}.*stop all its heads and nodes"
+    words = f"runs ftray {named}, but this process runs {VERSION}.*stop all its heads and nodes"
     with pytest.raises(ProtocolVersionError, match=words):
         greeted(client()).receive(CHALLENGE.pack(status, form, 0, release, bytes(32)))
 
