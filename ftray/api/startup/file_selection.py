@@ -16,12 +16,12 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from ftray.api.startup.git_ignores import GitIgnores, git_ignores, read_patterns
 from ftray.api.startup.ignoring import Rules, requests, verdict_of
-from ftray.api.startup.secret_files import has_secret_content, has_secret_name
+from ftray.api.startup.secret_files import can_name_secret, has_secret_content, has_secret_name
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.portability.platforms import O_BINARY, O_NONBLOCK
 from ftray.raylet.runtime_envs.packages import DEPTH_MAX
@@ -39,6 +39,7 @@ _CACHE = re.compile(r".*\.pyc|\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|.*\.egg
 """Ignored names that nobody misses, so the notice omits them."""
 _NAMED_MAX = 10
 _NOTICED_MAX = 5
+_SECRETS_NOTICED_MAX = 100
 _NAME_CHARS_MAX = 80
 
 SECRETS = "secrets"
@@ -110,11 +111,12 @@ class Selection(NamedTuple):
 
     def notice(self) -> str:
         """One line that names what was left out; empty if nothing was. Call it after `read`."""
-        groups = [
-            f"{_listed([visible(name, _NAME_CHARS_MAX) for name in sorted(names)], _NOTICED_MAX)} ({reason})"
-            for reason, names in self.left_out.items()
-            if names
-        ]
+        groups = []
+        for reason, names in self.left_out.items():
+            shown = [visible(name, _NAME_CHARS_MAX) for name in sorted(names)]
+            count_max = _SECRETS_NOTICED_MAX if reason == SECRETS else _NOTICED_MAX
+            if shown:
+                groups.append(f"{_listed(shown, count_max)} ({reason})")
         if not groups:
             return ""
         remedy = "To send one, add !NAME to `excludes` or to a .ftrayignore file"
@@ -158,6 +160,8 @@ class _Folder(NamedTuple):
     """The user's ignore files."""
     requests: tuple[Rules, ...] = ()
     """The same files, without the patterns that name nothing."""
+    secret_requests: tuple[Rules, ...] = ()
+    """The same files, without the patterns that are too broad to ask for a secret."""
     is_alias: bool = False
     """A link has led to the folder, so only what is also sent under its real name counts."""
 
@@ -172,6 +176,7 @@ class _Walk:
         self._suffix = patterns.suffix
         self._excludes = (Rules("", patterns.excludes),) if patterns.excludes else ()
         self._requests = (Rules("", requests(patterns.excludes)),)
+        self._secret_requests = (Rules("", _secret_requests(patterns.excludes)),)
         self._defaults = (Rules("", patterns.defaults),) if patterns.defaults else ()
         self._real_root = os.path.realpath(root)
         self._total = 0
@@ -213,6 +218,7 @@ class _Walk:
                 folder = folder._replace(
                     rules=(*folder.rules, Rules(folder.inner, lines)),
                     requests=(*folder.requests, Rules(folder.inner, requests(lines))),
+                    secret_requests=(*folder.secret_requests, Rules(folder.inner, _secret_requests(lines))),
                 )
         before = len(self._ahead)
         for name in sorted(entries):
@@ -229,12 +235,14 @@ class _Walk:
         if excluded:
             return
         is_requested = excluded is False and verdict_of((*folder.requests, *self._requests), inner, is_dir) is False
+        secret_requests = (*folder.secret_requests, *self._secret_requests)
+        is_named = is_requested and verdict_of(secret_requests, inner, is_dir) is False
         is_ignored = folder.git is not None and folder.git.ignores(entry.path, is_dir)
         shown = inner + "/" * is_dir
         if folder.is_alias and not is_requested and not entry.is_symlink():
             if entry.path in self._sent:
                 self._add(entry, entry.path, folder, self._sent[entry.path])
-        elif has_secret_name(entry.name) and not is_requested:
+        elif has_secret_name(entry.name) and not is_named:
             self.left_out[SECRETS].append(shown)
         elif excluded is None and entry.name in LEFT_OUT and (is_dir or entry.name == ".git"):
             pass
@@ -244,11 +252,11 @@ class _Walk:
         elif not entry.is_symlink():
             if is_ignored and is_dir and folder.git is not None:
                 folder = folder._replace(git=folder.git.in_ignored(entry.path))
-            self._add(entry, entry.path, folder, is_requested)
+            self._add(entry, entry.path, folder, is_named)
         elif is_requested:
             target = os.path.realpath(entry.path)
             git = git_ignores(target) if is_dir and folder.git is not None else None
-            self._add(entry, target, folder._replace(git=git, is_alias=False), True)
+            self._add(entry, target, folder._replace(git=git, is_alias=False), is_named)
         else:
             self._links.append((entry, folder))
 
@@ -306,6 +314,10 @@ class _Walk:
             f"largest files found so far are {named}: leave out what is not needed with `excludes` or a .gitignore "
             "file"
         )
+
+
+def _secret_requests(lines: Iterable[str]) -> list[str]:
+    return [line for line in lines if not line.startswith("!") or can_name_secret(line)]
 
 
 def _is_dir(entry: os.DirEntry[str]) -> bool:

@@ -70,7 +70,7 @@ def verdict_of(rules: Sequence[Rules], path: str, is_dir: bool) -> bool | None:
 
 
 def requests(lines: Iterable[str]) -> list[str]:
-    """The patterns that can ask for a secret or a link. `!*/`, which begins a list of wanted files, names nothing."""
+    """The patterns that can ask for a link. `!*/`, which begins a list of wanted files, names nothing."""
     return [line for line in lines if not line.startswith("!") or line.strip("!*/ ")]
 
 

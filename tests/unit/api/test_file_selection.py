@@ -11,8 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from ftray.admin import backup_file
 from ftray.api.startup.file_selection import Patterns, select_files
 from ftray.exceptions import RuntimeEnvSetupError
+from ftray.gcs import journal_format
+from ftray.gcs.state import snapshot
 from ftray.wire.tokens import Tokens
 
 BODY = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj\n"
@@ -189,6 +192,7 @@ def test_variables_of_a_git_hook_do_not_select_another_repository(
 SECRETS = {
     ".env": "A=1",
     "sub/.env.production": "A=1",
+    "prod.env": "A=1",
     ".envrc": "export A=1",
     "id_ed25519": "x",
     "tls.ca.key": "x",
@@ -218,6 +222,27 @@ def test_secrets_stay_also_if_git_tracks_them(repository: Path) -> None:
     assert sent(repository) == sorted(HARMLESS)
 
 
+@pytest.mark.parametrize(
+    "data",
+    [
+        backup_file.MAGIC + bytes(9),
+        journal_format.MAGIC + bytes(9),
+        snapshot.MAGIC + bytes(9),
+        key().encode("utf-16"),
+        bytes.fromhex("308204bd020100300d06092a864886f70d"),  # RSA in PKCS #8
+        bytes.fromhex("302e020100300506032b657004220420"),  # Ed25519 in PKCS #8
+        bytes.fromhex("308204a40201000282010100"),  # PKCS #1
+        bytes.fromhex("3081a40201010430"),  # SEC 1
+    ],
+)
+def test_binary_secrets_stay(tmp_path: Path, data: bytes) -> None:
+    app = touch(tmp_path / "app", "a.py")
+    (app / "data").write_bytes(data)
+    (app / "certificate.der").write_bytes(bytes.fromhex("3082030930820171a003020102"))
+    assert sent(app) == ["a.py", "certificate.der"]
+    assert "data" in sent(app, "!data")
+
+
 def test_file_with_the_senders_token_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FTRAY_TOKEN", TOKEN)
     assert sent(write(tmp_path / "app", {"scrape.yml": f"credentials: {TOKEN}", "a.py": ""})) == ["a.py"]
@@ -225,7 +250,9 @@ def test_file_with_the_senders_token_stays(tmp_path: Path, monkeypatch: pytest.M
 
 def test_only_a_pattern_of_the_user_that_names_a_secret_sends_it(tmp_path: Path) -> None:
     app = write(tmp_path / "app", SECRETS)
-    assert sent(app, "!.env", "!*.pem") == [".env", "server.pem"]
+    assert sent(app, "!.env", "!server.pem", "!*.p12") == [".env", "client.p12", "server.pem"]
+    assert sent(app, "!*.pem", "!*.conf", "!t*", "!sub/*") == []
+    assert all(name in notice(app, "!*.conf") for name in SECRETS)
     assert sent(app, "!*", "!sub/", defaults=("!*.pem",)) == []
     assert sent(write(app, {".ftrayignore": "!deploy\n"})) == ["deploy"]
 
