@@ -3,8 +3,8 @@
 Role: shell, stateless; every function blocks. A job's *folder* has a copy of each of its packages, named by the
 package's hash. Beside each copy lies its *baseline*, which has the stamp of each file as it was copied.
 
-Rules: only regular files inside a copy are listed or read. No link is followed, in any part of a path. A file appears
-in a copy only after the baseline has it, so a crash never makes an uploaded file count as written.
+Rules: only regular files inside a copy are listed or read. No link is followed, in any part of a path. A stamp has
+the change time, since a job can restore the modification time.
 
 Rejected: hard links instead of copies (a job that appends to a file would change the package).
 """
@@ -19,6 +19,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ftray import system
 from ftray.atomic_files import replacing, write_all
 from ftray.session.folders import remove_tree
 from ftray.wire.paths import parts_inside
@@ -26,11 +27,10 @@ from ftray.wire.paths import parts_inside
 NOT_OUTPUT = ("__pycache__", ".venv")
 PIECE_BYTES = 4 << 20
 _COPY_NAME = re.compile("[0-9a-f]+")
-_BACKDATE_NS = 2_000_000_000
-"""File times are coarse, so a write right after the copy could otherwise leave the stamp as it was."""
+_TICK_MS_MAX = 2_000
 
 Stamp = tuple[int, int, int]
-"""A file's size, modification time and inode."""
+"""A file's size, change time and inode."""
 Written = tuple[str, str, Stamp]
 """A file's copy, its path in that copy, and its stamp."""
 
@@ -48,21 +48,30 @@ def make_copy(source: str, copy: str) -> None:
         if os.fsencode(name) in baseline or os.path.lexists(os.path.join(copy, name)):
             return
         shutil.copy(original, path)
-        status = os.stat(path)
-        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns - _BACKDATE_NS))
-        baseline[os.fsencode(name)] = _stamp(os.stat(path))
         copied.append(name)
 
     try:
         shutil.copytree(source, part, copy_function=copy_file, dirs_exist_ok=True)
-        _write_baseline(copy, baseline)
-        if os.path.lexists(copy):
-            for name in copied:
+        is_new = not os.path.lexists(copy)
+        for name in copied:
+            if not is_new:  # Renaming a file changes its stamp. Renaming its folder does not.
                 os.renames(os.path.join(part, name), os.path.join(copy, name))
-        else:
+            baseline[os.fsencode(name)] = _stamp(os.stat(os.path.join(part if is_new else copy, name)))
+        _write_baseline(copy, baseline)
+        if is_new:
             os.rename(part, copy)
     finally:
         remove_tree(part)
+    _wait_for_tick(f"{copy}.baseline", max((changed_ns for _, changed_ns, _ in baseline.values()), default=0))
+
+
+def _wait_for_tick(probe: str, time_ns: int) -> None:
+    """File times are coarse, so a write right after the copy could otherwise leave a stamp as it was."""
+    for _ in range(_TICK_MS_MAX):
+        os.utime(probe)
+        if os.stat(probe).st_ctime_ns > time_ns:
+            return
+        system.sleep(0.001)
 
 
 def written_files(folder: str) -> Iterator[Written]:
@@ -140,7 +149,7 @@ def _write_baseline(copy: str, baseline: dict[bytes, Stamp]) -> None:
 
 
 def _stamp(status: os.stat_result) -> Stamp:
-    return status.st_size, status.st_mtime_ns, status.st_ino
+    return status.st_size, status.st_ctime_ns, status.st_ino
 
 
 def _files(top: str) -> Iterator[tuple[str, Stamp]]:
