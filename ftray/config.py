@@ -186,7 +186,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     environment_bytes_max: int = 10 << 30
     """A node deletes unused runtime environment packages when the total size exceeds this."""
     job_files_bytes_max: int = 10 << 30
-    """The size of the files that one `ftray job fetch` gets."""
+    """The size of the files that `ftray job fetch` gets if it names no paths."""
     job_files_keep_ms: int = 86_400_000
     """How long the files that a job has written into its working directory are kept after its end."""
     spill_threshold_percent: float = 80.0

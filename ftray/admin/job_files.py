@@ -6,6 +6,7 @@ Role: shell, stateless. The GCS names the nodes on which the job may have writte
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,6 +19,9 @@ from ftray.wire.node_queries import ListJobFiles, ReadJobFile
 from ftray.wire.paths import parts_inside, received
 
 NODE_TIMEOUT_S = 10.0
+LIST_TIMEOUT_S = 120.0
+"""Enough for a node to look at millions of files."""
+NAMES_SHOWN = 10
 
 
 class JobFiles:
@@ -30,16 +34,17 @@ class JobFiles:
     def listing(self, job_id: str, paths: Sequence[str]) -> dict[str, Any]:
         """The `files` at or below these paths, those of the entrypoint's node first, and sentences on `problems`."""
         paths = ["/".join(parts_inside(path)) for path in paths]
-        owners, home = self._table.owners_of_files(job_id)
+        owners, attempts = self._table.owners_of_files(job_id)
+        home = attempts[-1].node_id if attempts else b""
         known: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES)
         nodes = [node for node in known.values() if node.state is NodeState.ALIVE]
         origins = self._origins(owners)
-        query = ListJobFiles(owners, tuple(paths))
+        query = ListJobFiles(owners, tuple(paths), tuple(origin for _, origin in origins))
         found: dict[tuple[str, str, str, str], tuple[int, str]] = {}
         listed: set[tuple[str, str]] = set()
         expired: set[tuple[str, str]] = set()
         errors: dict[str, str] = {}
-        for node, reply in zip(nodes, self._connection.ask([(x.endpoint, query) for x in nodes], NODE_TIMEOUT_S)):
+        for node, reply in zip(nodes, self._connection.ask([(x.endpoint, query) for x in nodes], LIST_TIMEOUT_S)):
             if reply.error:
                 errors[node.node_id.hex()] = reply.error
                 continue
@@ -51,6 +56,11 @@ class JobFiles:
                     found.setdefault((owner, origin, copy, path), (size_bytes, node.node_id.hex()))
 
         problems = self._forgotten(owners)
+        if not all(attempt.keeps_files for attempt in attempts):
+            problems.append(
+                "any files that the job wrote under ftray 0.3.0 or earlier are missing: those releases deleted them "
+                "when their node stopped"
+            )
         if missing := origins.keys() - listed:
             missing &= self._origins(owners).keys()  # A node may have found its folder empty meanwhile.
         for owner, origin in sorted(missing):
@@ -65,12 +75,8 @@ class JobFiles:
                 continue
             place = {"node_id": node_id, "origin": origin, "copy": f"{owner}.{origin}.{copy}"}
             files.append({"path": path, "size_bytes": size_bytes, **place})
-        total = sum(size_bytes for size_bytes, _ in found.values())
-        if total > (limit := self._connection.config().job_files_bytes_max):
-            raise ValueError(
-                f"these files have {total:,} bytes, over the limit of {limit:,} (the setting job_files_bytes_max): "
-                "name fewer of them, and write large results to shared storage"
-            )
+        if not paths:
+            _check_size(files, self._connection.config().job_files_bytes_max)
         return {"files": files, "problems": problems}
 
     def _origins(self, owners: Sequence[str]) -> dict[tuple[str, str], str]:
@@ -99,8 +105,9 @@ class JobFiles:
         if node is not None and node.state is NodeState.ALIVE:
             return "they have expired, or something else has deleted them from its disk"
         cause = f" ({node.cause.reason})" if node is not None and node.cause and node.cause.reason else ""
-        silent = "".join(f"; node {node_id[:12]} did not answer: {errors[node_id]}" for node_id in sorted(errors)[:3])
-        return f"the node has left{cause}, and a node that starts on its machine serves them until they expire{silent}"
+        silent = "".join(f"; node {node_id[:12]} gave no list: {errors[node_id]}" for node_id in sorted(errors)[:3])
+        remedy = "unless they have expired, a node that starts on the machine that has them serves them"
+        return f"the node has left{cause}; {remedy}{silent}"
 
     def read(self, job_id: str, node_id: str, copy: str, path: str, offset: int) -> tuple[bytes, int, int]:
         """The answer to `ReadJobFile`. `copy` is that of a listed file."""
@@ -115,3 +122,16 @@ class JobFiles:
         if reply.error:
             raise ValueError(f"the file cannot be read on its node: {reply.error}")
         return reply.answer()
+
+
+def _check_size(files: list[dict[str, Any]], bytes_max: int) -> None:
+    sizes: Counter[str] = Counter()
+    for file in files:
+        sizes[file["path"].partition("/")[0]] += file["size_bytes"]
+    if sizes.total() > bytes_max:
+        largest = ", ".join(f"{name!r} ({size_bytes:,} bytes)" for name, size_bytes in sizes.most_common(NAMES_SHOWN))
+        raise ValueError(
+            f"the job's files have {sizes.total():,} bytes, over the limit of {bytes_max:,} (the setting "
+            "job_files_bytes_max). Name the files or folders that you want, as in `ftray job fetch ID PATH`, which has "
+            f"no limit. The largest are {largest}"
+        )

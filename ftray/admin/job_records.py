@@ -75,6 +75,8 @@ class Attempt(msgspec.Struct, frozen=True):
     host: str
     log_copies: tuple[bytes, ...]
     """The other nodes that have, or had, a copy of its output."""
+    keeps_files: bool = False
+    """Whether its written files outlive their nodes, and the GCS knows these. Not so up to release 0.3.0."""
 
 
 class Driver(msgspec.Struct, frozen=True):

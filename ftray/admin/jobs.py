@@ -84,16 +84,16 @@ class JobTable:
             raise not_found(job_id)
         raise ValueError(f"job {job_id} was not submitted but started with ftray.init(): use its own terminal")
 
-    def owners_of_files(self, job_id: str) -> tuple[list[str], bytes]:
-        """The names under which nodes keep a job's files, and the node that has run its entrypoint last, if any."""
+    def owners_of_files(self, job_id: str) -> tuple[list[str], Sequence[records.Attempt]]:
+        """The names under which nodes keep a job's files, and the starts of its entrypoint."""
         job = self._lookup(job_id)
         if job is None:
             if (driver := self._driver(job_id)) is None:
                 raise not_found(job_id)
-            return [driver.job_id.hex()], b""
+            return [driver.job_id.hex()], ()
         if not (job.drivers or (job.submission.request.runtime_env or {}).get("working_dir")):
             raise ValueError(f"job {visible(job_id)} has no folder of its own: submit it with a working_dir")
-        return _owners_of_files(job), job.attempts[-1].node_id if job.attempts else b""
+        return _owners_of_files(job), job.attempts
 
     def stored(self, submission_id: str) -> Job | None:
         """The records as they are, even if the supervisor is dead."""

@@ -337,8 +337,8 @@ def fetch(
 ) -> Answer:
     """Download the files that a job has written into its working directory, from all nodes.
 
-    PATHS select files and folders in that directory. By default, the files are kept for a day after the job's end. One
-    command gets at most 10 GiB, and 10,000 files from each node. If any file is missing, it gets the others and fails.
+    PATHS select files and folders in that directory. By default, the files are kept for a day after the job's end.
+    Without PATHS, the command refuses more than 10 GiB. If any file is missing, it gets the others and fails.
     """
     from ftray.jobs.fetching import IncompleteFetchError
 

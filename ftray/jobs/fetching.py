@@ -14,8 +14,11 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, BinaryIO
 
-from ftray.admin.dashboard_client import JobRequestError, Transport
+from ftray.admin.dashboard_client import REPLY_TIMEOUT_S, JobRequestError, Transport
 from ftray.wire.paths import parts_inside
+
+LIST_TIMEOUT_S = 120 + REPLY_TIMEOUT_S
+"""Longer than the dashboard waits for the nodes' lists."""
 
 
 class IncompleteFetchError(JobRequestError):
@@ -28,7 +31,8 @@ class IncompleteFetchError(JobRequestError):
 def fetch_files(transport: Transport, job_id: str, destination: str, paths: Sequence[str]) -> dict[str, Any]:
     wanted = ["/".join(parts_inside(path)) for path in paths]
     query = {"job": job_id, "path": wanted}
-    listing = transport.request("GET", "/api/job_files", allowed=HTTPStatus.FAILED_DEPENDENCY, params=query).json()
+    reply = transport.request("GET", "/api/job_files", LIST_TIMEOUT_S, HTTPStatus.FAILED_DEPENDENCY, params=query)
+    listing = reply.json()
     problems: list[str] = listing["problems"]
     for path in wanted:
         if not any(f"{file['path']}/".startswith(f"{path}/") for file in listing["files"]):

@@ -278,7 +278,7 @@ class _Supervision:
         kept = list(copies)
         able = [node for node in nodes.values() if self._lost_copies.get(node.node_id, recent) <= recent]
         added = choose_copies(able, own, kept)[len(kept) :]
-        attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, host_of(own.endpoint), ())
+        attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, host_of(own.endpoint), (), True)
         listed = dict.fromkeys((*attempt.log_copies, *(node.node_id for node in added)))
         attempt = msgspec.structs.replace(attempt, log_copies=tuple(listed)[-COPIES_LISTED_MAX:])
         if attempt != known:

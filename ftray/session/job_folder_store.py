@@ -10,7 +10,8 @@ Role: shell; every method blocks. All nodes of a user on a machine share one roo
 | `job_OWNER_ORIGIN/` | the written files of a folder that is not in use, or else a link to the folder |
 
 Rules: each folder has a `Label`, which names the node that is responsible for it. If that node is dead, the next node
-of the same cluster adopts the folder. Any other node only removes it once it has expired.
+of the same cluster adopts the folder, or of one that a backup has told of it. Any other node only removes it once it
+has expired.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
@@ -155,8 +156,8 @@ class JobFolderStore:
 
     # --- after a node's end -------------------------------------------------------------------------------------------
 
-    def sweep(self, cluster_id: str, now_s: float) -> list[tuple[str, Label]]:
-        """Cleans up after dead nodes. Returns those of their folders that are of this cluster, for it to adopt."""
+    def sweep(self, cluster_id: str, now_s: float, origins: Container[str] = ()) -> list[tuple[str, Label]]:
+        """Cleans up after dead nodes. Returns their folders of this cluster or of these origins, for it to adopt."""
         self._check_root()
         for node in folders(self.root, "node_"):
             if dir_lock.state_of(node) in (State.OVER, None):
@@ -171,7 +172,7 @@ class JobFolderStore:
         for path, label in kept_folders(self.root):
             if dir_lock.state_of(os.path.join(self.root, f"node_{label.node_id}")) not in (State.OVER, None):
                 continue
-            if cluster_id and label.cluster_id == cluster_id:
+            if cluster_id and (label.cluster_id == cluster_id or label.origin in origins):
                 found.append((path, label))
             else:
                 self._age(path, label, now_s)
@@ -180,20 +181,18 @@ class JobFolderStore:
     def close(self, now_s: float) -> None:
         """Keeps what the jobs of this node have written, and gives up its folders. Its workers have ended."""
         if os.path.isdir(self._own):
-            for path, label in self._vacate(self._own):
-                self._age(path, label, now_s)
+            self._vacate(self._own)
+            for path, label in kept_folders(self.root):  # The node may have put one away without reducing it.
+                if label.node_id == self._node_id:
+                    self._age(path, label, now_s)
             dir_lock.release(self._own)
 
-    def _vacate(self, node: str) -> list[tuple[str, Label]]:
-        moved = []
+    def _vacate(self, node: str) -> None:
         for path in folders(node, "run-"):
-            label = _read_label(path)
             with contextlib.suppress(OSError):  # Another node has been faster, or the next one tries again.
-                self.put_away(path, label)
-                moved.append((self.kept_path(label), label))
+                self.put_away(path, _read_label(path))
         if not folders(node, "run-"):
             remove_tree(node)
-        return moved
 
     def _age(self, path: str, label: Label, now_s: float) -> None:
         """Lets a folder expire that no node has. A node of its cluster may still find that its job runs."""

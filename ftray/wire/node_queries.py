@@ -343,6 +343,8 @@ class ListJobFiles(NodeQuery["answers.JobFileList"]):
     owners: list[HexId]
     paths: tuple[str, ...] = ()
     """The files and folders to list. Empty means all."""
+    origins: tuple[HexId, ...] = ()
+    """The nodes on which the job has run. After a restore, they are those of another cluster."""
 
 
 class ReadJobFile(StructQuery[tuple[bytes, int, int]]):

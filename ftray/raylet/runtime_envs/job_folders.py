@@ -15,10 +15,9 @@ Rules
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, TypeVar
 
 import trio
@@ -48,8 +47,6 @@ log = logging.getLogger("ftray.raylet")
 
 T = TypeVar("T")
 
-FILES_MAX = 10_000
-"""The most files that one listing has of a folder."""
 EXPIRED_KEPT = 1_000
 SWEEP_MS_MIN = 200
 SWEEP_MS_MAX = 3_600_000
@@ -276,13 +273,13 @@ class JobFolders:
             return "it ends with its program"
         return "it is draining too" if self._status.draining else ""
 
-    async def _adopt(self) -> None:
+    async def _adopt(self, origins: Container[str] = ()) -> None:
         if not os.path.isdir(self._store.root):
             return
         cluster_id = "" if self._refusal() else self._info.cluster_id.hex()
         async with self._adding:
             try:
-                for path, label in await self._in_thread(self._store.sweep, cluster_id, system.wall_time()):
+                for path, label in await self._in_thread(self._store.sweep, cluster_id, system.wall_time(), origins):
                     if (label.owner, label.origin) in self.by_key:
                         continue  # Its node has handed it over. It is adopted once that copy has expired.
                     await self._in_thread(self._store.save, path, label)
@@ -342,13 +339,10 @@ class JobFolders:
 
         def files_in(path: str) -> list[tuple[str, str, int]]:
             wanted = (each for each in job_copies.written_files(path) if f"{each[1]}/".startswith(prefixes))
-            files = [(copy, encode_path(name), x[0]) for copy, name, x in itertools.islice(wanted, FILES_MAX + 1)]
-            if len(files) > FILES_MAX:
-                raise ValueError(f"it has more than {FILES_MAX:,} files: name some of their folders at a time")
-            return files
+            return [(copy, encode_path(name), size_bytes) for copy, name, (size_bytes, _, _) in wanted]
 
         async def listing() -> JobFileList:
-            await self._adopt()
+            await self._adopt(asked.origins)
             found: list[tuple[str, str, list[tuple[str, str, int]]]] = []
             for folder in [each for each in self.by_key.values() if each.label.owner in asked.owners]:
                 async with folder.turn:

@@ -429,8 +429,8 @@ def test_the_environment_of_a_job(tmp_path: Path) -> None:
         with ftray.init(num_cpus=1, runtime_env={{"working_dir": {str(tmp_path / "project")!r}}}) as session:
             value, cwd, omp, mkl = ftray.get(look.remote())
             assert (value, omp, mkl) == ("job", "7", "1")
-            assert cwd.startswith(session.session_dir + "/environments/")
-        assert not os.path.exists(session.session_dir + "/environments")
+            assert "/job-files/" in cwd
+        assert not os.path.exists(cwd) and not os.path.exists(session.session_dir + "/environments")
         """,
         env={"OMP_NUM_THREADS": "7"},
     )

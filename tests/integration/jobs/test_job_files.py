@@ -12,12 +12,14 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import msgspec
 import pytest
 from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
+from ftray.admin.job_records import ATTEMPT, key_of
 from ftray.admin.jobs import JobTable
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.gcs.state.namespaces import JOB_FILES
+from ftray.gcs.state.namespaces import JOB_FILES, JOB_SUBMISSIONS
 from ftray.job_submission import JobRequestError, JobSubmissionClient
 from ftray.jobs.fetching import IncompleteFetchError
 from ftray.session.folders import remove_tree
@@ -133,6 +135,38 @@ def test_a_node_keeps_only_written_files_whatever_their_size(cluster: Cluster, u
     eventually(lambda: kept() == [["large"]])
 
 
+def test_a_listing_has_any_number_of_files(cluster: Cluster, upload: Path) -> None:
+    client = client_of(cluster)
+    job, _ = run(client, upload, "seq 12000 | xargs touch")
+    assert len(client.transport.json("GET", "/api/job_files", params={"job": job})["files"]) == 12_000
+    client.delete_job(job)
+
+
+def test_a_file_over_the_limit_is_fetched_by_its_name(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
+    client = client_of(cluster)
+    job, _ = run(client, upload, f"truncate -s {LIMIT_BYTES + 1} model")
+    with pytest.raises(JobRequestError, match=r"ftray job fetch ID PATH.*'model'"):
+        client.fetch_job_files(job, tmp_path)
+    client.fetch_job_files(job, tmp_path, ["model"])
+    assert (tmp_path / "model").stat().st_size == LIMIT_BYTES + 1
+
+
+def test_a_job_of_a_release_that_kept_no_files_is_not_taken_for_empty(
+    cluster: Cluster, upload: Path, tmp_path: Path
+) -> None:
+    client = client_of(cluster)
+    job, _ = run(client, upload, "true")
+    assert client.fetch_job_files(job, tmp_path)["files"] == []
+    with connect(cluster) as connection:
+        prefix = key_of(JobTable(connection).get(job).submission, ATTEMPT)
+        ((key, value),) = connection.kv_scan(JOB_SUBMISSIONS, prefix).items()
+        attempt = msgspec.msgpack.decode(value)
+        del attempt["keeps_files"]
+        connection.kv_put(JOB_SUBMISSIONS, key, msgspec.msgpack.encode(attempt))
+    (problem,) = problems_of(client, job, tmp_path)
+    assert "0.3.0" in problem
+
+
 def test_a_name_that_cannot_be_fetched_is_reported(cluster: Cluster, upload: Path, tmp_path: Path) -> None:
     client = client_of(cluster)
     job, _ = run(client, upload, r"""touch "$(printf 'caf\351')" """)
@@ -243,6 +277,20 @@ def test_another_node_of_the_machine_serves_the_files(
     client_of(cluster).fetch_job_files(job, tmp_path / "out")
     assert contents(tmp_path / "out") == WRITTEN
     client_of(cluster).stop_job(job)
+
+
+@pytest.mark.slow
+def test_a_restored_cluster_serves_the_files(upload: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    backup = str(tmp_path / "backup")
+    with tempfile.TemporaryDirectory() as root:
+        monkeypatch.setenv("FTRAY_SESSION_ROOT", root)
+        with Cluster(heads=1, nodes=0, include_dashboard=True) as former:
+            job, _ = run(client_of(former), upload, "echo 1 > out")
+            cli(former, "backup", backup, group="heads").check_returncode()
+        with Cluster(heads=1, nodes=0, include_dashboard=True) as restored:
+            cli(restored, "restore", backup, "--yes", group="heads").check_returncode()
+            client_of(restored).fetch_job_files(job, tmp_path / "out")
+    assert contents(tmp_path / "out") == {"out": b"1\n"}
 
 
 def test_a_fetch_names_the_lost_node_and_gets_the_rest(

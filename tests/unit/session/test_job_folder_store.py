@@ -88,6 +88,27 @@ def test_nothing_stays_of_a_job_that_wrote_nothing(root: Path, is_killed: bool) 
     assert os.listdir(root) == []
 
 
+def test_a_file_with_its_former_size_and_times_counts_as_written(root: Path) -> None:
+    store = JobFolderStore(str(root), "01")
+    copy = work_in(store, new_label())
+    for name in ("main.py", "data/log"):
+        before = (copy / name).stat()
+        (copy / name).write_text("replaced")
+        os.utime(copy / name, ns=(before.st_atime_ns, before.st_mtime_ns))
+    store.close(0)
+    assert texts(root) == {"main.py": "replaced", "data/log": "replaced"}
+
+
+def test_a_node_that_stops_reduces_a_folder_that_it_has_just_put_away(root: Path) -> None:
+    store = JobFolderStore(str(root), "01")
+    label = new_label()
+    copy = work_in(store, label)
+    (copy / "model").write_text("new")
+    store.put_away(str(copy.parent), label)
+    store.close(0)
+    assert texts(root) == {"model": "new"}
+
+
 def test_a_folder_with_a_damaged_label_is_kept(root: Path) -> None:
     copy = work_in(JobFolderStore(str(root), "01"), new_label())
     (copy / "model").write_text("new")
