@@ -26,6 +26,7 @@ from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.wire import node_queries as q
 from ftray.worker.core import Core
+from ftray.worker.execution.finalization import release_in_order
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -101,6 +102,12 @@ class LocalCore(Core):
         if function is None:
             function = self._functions[function_id] = self.functions.fetch(function_id)
         return function
+
+    def stop_loop(self) -> None:
+        """Also releases the functions' globals, as the exit of a worker would."""
+        super().stop_loop()
+        if self._functions:
+            release_in_order(self._functions.clear)
 
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
         """Answers a CLI query as a node would. Raises FtrayError."""

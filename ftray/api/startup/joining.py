@@ -301,7 +301,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
                 core.task_manager.log.report()
             core.raylet.send(Unregister("shutdown"))
             core.runtime.flush()
-    if connected:
+    if connected and core.raylet.link is not None:  # Local mode has no node.
         flush_before_exit(core.runtime, core.raylet.link)
         block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.runtime.lock:

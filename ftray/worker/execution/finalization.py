@@ -1,7 +1,7 @@
 """The steps of an interpreter's exit that save data: joining threads, running finalisers and closing files.
 
 Role: shell, in the main thread of a real worker that exits (`shutdown.py`). A worker ends with `os._exit`, which does
-none of them.
+none of them. The end of a local-mode session uses a part.
 
 Rules:
 - Only objects that the worker has created are visited. The collector skips the frozen ones of the fork server, so their
@@ -12,7 +12,7 @@ Rules:
   commit an unfinished upload.
 - Pipes and sockets are left alone, since a write to them may block for ever.
 
-Rejected: clearing modules (it takes long with large libraries, and their threads still run).
+Rejected: releasing the modules of libraries too (it takes long with large ones, and their threads still run).
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ import ctypes
 import gc
 import io
 import logging
+import os
 import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import compress
+from types import FunctionType, ModuleType
 from typing import Any
 
 log = logging.getLogger("ftray.worker")
@@ -36,6 +39,9 @@ THREADS_WAIT_S = 1.0
 _FILE: Any = io.IOBase.__base__
 """The base of all files. Unlike `IOBase` it is not abstract, so a test for it runs no Python code."""
 _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
+_KEPT = (ModuleType, FunctionType, type, str, bytes, int, float, type(None), os.PathLike, logging.Logger)
+"""Finalisers may still need globals of these types."""
+_STANDARD = os.path.dirname(os.__file__) + os.sep
 
 
 def wait_for_threads() -> None:
@@ -73,6 +79,7 @@ def finalize(release: Callable[[], None]) -> None:
         _attempt(file, "flush")
     release()
     gc.collect()
+    _release_users_modules()
     in_use = _layers(_running_locals()) if files else {}
     for file in files:
         if id(file) not in in_use and not _is_plain(file):
@@ -80,6 +87,44 @@ def finalize(release: Callable[[], None]) -> None:
     for file in files:
         _attempt(file, "flush")
     ctypes.CDLL(None).fflush(None)  # the files of native code
+
+
+def release_in_order(release: Callable[[], None]) -> None:
+    """Like `finalize` in a process that goes on: only the files that nothing else holds are closed."""
+    files = _open_files()
+    release()
+    if files:
+        gc.collect()
+
+
+def _release_users_modules() -> None:
+    """As an interpreter does, collects the modules with their globals intact, and then empties those that are left."""
+    names = [name for name, module in list(sys.modules.items()) if _is_users(name, module)]
+    if not names:
+        return
+    anchors = [_anchor(vars(sys.modules.pop(name))) for name in reversed(names)]
+    gc.collect()
+    threading.excepthook = lambda _: None  # An interpreter would have stopped the threads that now miss a global.
+    for anchor in anchors:
+        variables = function.__globals__ if (function := anchor()) is not None else {}
+        for name in reversed(list(variables)):
+            if not name.startswith("__") and not issubclass(type(variables.get(name)), _KEPT):
+                variables.pop(name, None)
+    if any(anchor() for anchor in anchors):
+        gc.collect()
+
+
+def _is_users(name: str, module: object) -> bool:
+    path = vars(module).get("__file__") if type(module) is ModuleType else None  # A lazy module would be loaded.
+    if not isinstance(path, str) or name.partition(".")[0] in ("__main__", "ftray") or path.startswith(_STANDARD):
+        return False
+    return path.endswith(".py") and "/site-packages/" not in path and "/dist-packages/" not in path
+
+
+def _anchor(variables: dict[str, Any]) -> weakref.ref[FunctionType]:
+    """A weak reference to a module's globals, through a function. They may outlive the module itself."""
+    function = variables["__ftray_anchor__"] = FunctionType(_anchor.__code__, variables)
+    return weakref.ref(function)
 
 
 def _open_files() -> list[Any]:

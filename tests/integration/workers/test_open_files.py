@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gzip
+import importlib
 import os
+import sys
 import threading
 import time
 import zipfile
@@ -148,3 +150,69 @@ def test_files_are_complete_when_shutdown_returns(tmp_path: Path) -> None:
         assert file.read1() == b"row"
         with pytest.raises(EOFError):
             file.read()
+
+
+SINK = """
+import zipfile
+
+class Summary:
+    def __del__(self):
+        with open(FOLDER / "summary", "w") as file:
+            file.write(ROWS[0])
+
+ROWS = ["row"]
+
+def write(folder):
+    global FOLDER, archive, summary
+    FOLDER, archive, summary = folder, zipfile.ZipFile(folder / "archive", "w"), Summary()
+    archive.writestr("name", "row")
+"""
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_globals_of_the_users_modules_are_released(is_held: bool, tmp_path: Path) -> None:
+    (tmp_path / "sink.py").write_text(SINK)
+
+    @ftray.remote(max_calls=1)
+    def write() -> int:
+        sys.path.append(str(tmp_path))
+        sink = importlib.import_module("sink")
+        sink.write(tmp_path)
+        if is_held:
+            vars(os)["held"] = sink.write
+        return os.getpid()
+
+    wait_for_exit(ftray.get(write.remote(), timeout=20))
+    assert (tmp_path / "summary").read_text() == "row"
+    with zipfile.ZipFile(tmp_path / "archive") as archive:
+        assert archive.read("name") == b"row"
+
+
+def test_local_mode_closes_the_files_of_tasks_and_waits_for_no_node(tmp_path: Path) -> None:
+    code = """
+    from ftray.api.startup import joining
+    joining.LAST_OUTPUT_TIMEOUT_S = None
+    ftray.init(local_mode=True)
+    task_path, actor_path, own_path = (os.path.join(os.environ["FOLDER"], name) for name in "tao")
+    own = open(own_path, "w")
+
+    @ftray.remote
+    def write():
+        global file
+        file = open(task_path, "w")
+        file.write("row")
+
+    @ftray.remote
+    class Actor:
+        def write(self):
+            self.file, self.cycle = open(actor_path, "w"), self
+            self.file.write("row")
+
+    actor = Actor.remote()
+    ftray.get([write.remote(), actor.write.remote()])
+    ftray.shutdown()
+    assert open(task_path).read() == open(actor_path).read() == "row"
+    assert not own.closed
+    """
+    with Driver(code, {"FOLDER": str(tmp_path)}) as driver:
+        assert driver.finish() == 0, driver.dump()
