@@ -5,6 +5,8 @@ Role: shell. Functions raise OSError and Failure.
 Rules
 - The same command gets the same directory. An only head's is named after its port alone, so that it may change its
   `--host`. The name also has the host for one of several heads, and if another head runs with that port.
+- A stopped only head keeps its port. One of several heads gets its directory too, and refuses it. A directory beside
+  it would serve an empty cluster, also to the first command.
 - Heads with `--port 0` take the first directory that is not in use, so they resume in the order of their starts.
 - The token is stored before the journal is created, so no crash leaves a state that nobody can open.
 """
@@ -58,7 +60,7 @@ def _candidates(parent: Path, host: str, port: int, has_peers: bool) -> Iterator
         yield from (parent / f"any-port-{number}" for number in itertools.count(1))
     by_port = parent / f"port-{port}"
     by_host = parent / f"port-{port}-{host}"
-    if not has_journal(str(by_host)) and (not has_peers or is_replicated(str(by_port))):
+    if not has_journal(str(by_host)) and (not has_peers or has_journal(str(by_port))):
         yield by_port
     yield by_host
 

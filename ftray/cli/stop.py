@@ -41,7 +41,7 @@ def show(answer: dict[str, Any]) -> None:
         kind = "head node" if row["head"] else "node"
         click.echo(f"Stopped {kind} {row['node_id'][:12]}, process {row['pid']}.")
         if row["gcs_dir"]:
-            click.echo(f"  Its state stays in {row['gcs_dir']}: the same `ftray start` resumes from there.")
+            click.echo(f"  Its state stays in {row['gcs_dir']}: the command that started it resumes from there.")
 
 
 @click.command("stop")
