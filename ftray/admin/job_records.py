@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from ftray.gcs.state.submissions import STOP as STOP
-from ftray.gcs.state.tables import ActorRecord, DeathKind
+from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind
 from ftray.runtime_env import SETUP, redacted
 
 SUBMISSION = b"s"
@@ -188,6 +188,16 @@ def loss_of(supervisor: ActorRecord | None) -> str:
     if supervisor.kind is DeathKind.NODE_DIED:
         return f"its node {cause.node_id[:12]} died ({cause.reason})"
     return cause.reason if supervisor.kind is DeathKind.DRAINED else f"its supervisor died ({cause.reason})"
+
+
+def is_abandoned(job: Job, supervisor: ActorRecord | None) -> bool:
+    """Whether the entrypoint neither runs nor will start. `job` must have been read before `supervisor`.
+
+    A drain costs the supervisor no restart, so it may wait for a node although its job has none left.
+    """
+    if supervisor is None or supervisor.state is ActorState.DEAD:
+        return True
+    return supervisor.state is not ActorState.ALIVE and (job.stop_requested or not job.may_start)
 
 
 def outcome_without(job: Job, supervisor: ActorRecord | None, now_ms: int) -> Outcome:

@@ -1,7 +1,7 @@
 """Reads, stops and deletes submitted jobs.
 
 Role: shell, stateless; any number of processes may use it at once. No process watches the supervisors: a reader that
-finds one dead records the job's outcome.
+finds one dead, or waiting in vain, records the job's outcome.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class JobTable:
     def submissions(self, without_leader: bool = False) -> list[dict[str, Any]]:
         """Ray's `JobDetails` of each submission, oldest first. `without_leader`: as any head last knew them."""
         if without_leader:
-            actors = self._connection.read_all(Table.ACTORS, cached=True)
             jobs = records.jobs_in(self._connection.kv_scan(JOB_SUBMISSIONS, cached=True))[0]
+            actors = self._connection.read_all(Table.ACTORS, cached=True)
             return [_as_last_known(job, actors.get(job.submission.supervisor)) for job in jobs]
         return [records.details_of(*self._settled(job)) for job in self._scan()]
 
@@ -128,10 +128,11 @@ class JobTable:
             return job, None
         is_viewer = self._connection.address.is_viewer
         supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
-        if supervisor is not None and supervisor.state is not ActorState.DEAD:
-            if supervisor.state is ActorState.ALIVE or not job.stop_requested or is_viewer:
-                return job, supervisor
-            self._connection.command(KillActor(supervisor.actor_id, True, "its job was stopped"))  # It is not running.
+        if not records.is_abandoned(job, supervisor):
+            return job, supervisor
+        if supervisor is not None and supervisor.state is not ActorState.DEAD and not is_viewer:
+            reason = "its job was stopped" if job.stop_requested else records.loss_of(supervisor)
+            self._connection.command(KillActor(supervisor.actor_id, True, reason))  # It is not running.
         latest = self._again(job)  # The supervisor may have written more since the first read.
         if latest is not None and latest.outcome is None:
             latest.outcome = records.outcome_without(latest, supervisor, now_ms())
@@ -231,7 +232,7 @@ def _owners_of_files(job: Job) -> list[str]:
 
 
 def _as_last_known(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
-    if job.outcome is None and (supervisor is None or supervisor.state is ActorState.DEAD):
+    if job.outcome is None and records.is_abandoned(job, supervisor):
         job.outcome = records.outcome_without(job, supervisor, now_ms())
     return records.details_of(job, supervisor)
 
