@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ftray.config import Config
+from ftray.exceptions import ProtocolVersionError
 from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.state import effects as e
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
@@ -218,7 +219,7 @@ class Leader:
         if self._ended:
             return
         self.health.on_probe(probe, found)
-        if found is Found.REFUSED:
+        if found in (Found.REFUSED, Found.OTHER_RELEASE):
             self._health_due = True
             self._wake()
 
@@ -264,6 +265,8 @@ class _Probe:
     def on_closed(self, link: Link, reason: str) -> None:
         if link.refused:
             self._answer(Found.REFUSED)
+        elif isinstance(link.error, ProtocolVersionError):
+            self._answer(Found.OTHER_RELEASE)
         elif self._left > 0:
             self._left -= 1  # a process that is being killed may close its listener after its links
             self._reactor.call_later(PROBE_RETRY_MS, self._connect)

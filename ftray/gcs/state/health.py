@@ -8,6 +8,7 @@ and irreversible ones only on proof or after a long timeout.
 | no heartbeat for `late_ms` | suspect, until the next heartbeat |
 | its connection is closed, and its kernel refuses a new one | dead |
 | its connection is closed, and a successor has its address | dead |
+| its connection is closed, and another release answers at its address | dead: it can never join again |
 | no heartbeat for `timeout_ms` | dead, and fenced |
 | the same for `protected_ms`, if it hosts a driver or an actor that cannot restart | dead, and fenced |
 
@@ -97,8 +98,16 @@ class Found(enum.Enum):
     """A node completed the handshake."""
     REFUSED = enum.auto()
     """The peer's kernel reported that nothing listens there."""
+    OTHER_RELEASE = enum.auto()
+    """A node refused the handshake, because it runs another release."""
     NOTHING = enum.auto()
     """A timeout, an ICMP error, or a local error."""
+
+
+_PROOFS = {
+    Found.REFUSED: "its connection closed and a new one was refused: the node process is gone",
+    Found.OTHER_RELEASE: "it runs another release of ftray: stop it, install the cluster's release, and start it again",
+}
 
 
 class _Tracked:
@@ -184,7 +193,7 @@ class NodeHealth:
         elif tracked.connected or tracked.heartbeat_ms > probe.began_ms:
             tracked.refused_alive = True
         elif not tracked.firewalled:
-            tracked.proof = "its connection closed and a new one was refused: the node process is gone"
+            tracked.proof = _PROOFS[found]
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """Has a refused `MarkNodeDead` reconsidered by the next plan."""

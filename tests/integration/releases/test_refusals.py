@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import signal
 from contextlib import ExitStack
 
 import pytest
 from support.processes import ROOT
 from support.release_cluster import RELEASES, ReleaseCluster, wait_ready
+from support.submitted_jobs import eventually
 
 pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
 
@@ -40,3 +42,24 @@ def test_nodes_drivers_and_commands_of_another_release_are_refused(release_at, i
         advice = "Install the same release on both" if is_head_older else "install the same ftray version on both"
         assert [error for error in errors if advice not in error] == []
         assert cluster.python(running, "head", "-c", COUNT_NODES, address).communicate()[0] == "1\n"
+
+
+def test_a_node_that_an_upgrade_has_left_running_is_dead_and_its_row_says_why(release_at) -> None:
+    older = release_at(RELEASES[-1])
+    with ExitStack() as stack:
+        cluster = ReleaseCluster(stack)
+        address = cluster.heads[0]
+        head = cluster.start_only_head(older)
+        wait_ready(head)
+        pid = wait_ready(cluster.start_node(older, "node", "--address", address, "--num-cpus", "1"))
+        head.send_signal(signal.SIGINT)
+        head.wait()
+        wait_ready(cluster.start_only_head(ROOT))
+
+        def causes() -> list[str]:
+            command = cluster.python(ROOT, "tool", "-m", "ftray.cli", "list", "nodes", "--address", address, "--json")
+            rows = json.loads(command.communicate()[0])["rows"]
+            return [row["reason"] for row in rows if row["pid"] == pid and row["state"] == "DEAD"]
+
+        eventually(causes)
+        assert "another release" in causes()[0]

@@ -102,6 +102,12 @@ def test_a_refusal_after_a_closed_connection_is_proof_also_for_a_protected_node(
     assert watch.run(100, DRIVER) == {DRIVER} and "process is gone" in watch.deaths[DRIVER]
 
 
+def test_another_release_at_the_address_is_proof_only_for_a_node_without_a_connection(watch):
+    watch.health.on_probe(next(probe for probe in watch.probes if probe.node_id == A), Found.OTHER_RELEASE)
+    watch.close(DRIVER, Found.OTHER_RELEASE)
+    assert watch.run(100, DRIVER) == {DRIVER} and "another release" in watch.deaths[DRIVER]
+
+
 def test_a_refusal_is_no_proof_after_a_heartbeat_during_the_probe(watch):
     (probe,) = watch.health.on_closed(A, watch.now_ms)
     watch.run(100)
