@@ -94,5 +94,6 @@ assert len(token) == 64 and token not in look() + ftray.get(ftray.remote(look).r
 @pytest.mark.parametrize("machine", ["n1", "login"])
 def test_program_in_a_slurm_allocation_joins_without_the_token_in_its_environment(machine: str) -> None:
     command = [sys.executable, "-c", ALLOCATION, IN_ALLOCATION]
-    done = subprocess.run(command, env={**os.environ, "SLURMD_NODENAME": machine}, capture_output=True, text=True)
+    environ = os.environ | {"SLURMD_NODENAME": machine, "SLURM_JOB_ID": "1"}
+    done = subprocess.run(command, env=environ, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
