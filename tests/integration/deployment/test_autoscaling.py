@@ -213,7 +213,7 @@ def test_stop_also_ends_a_machine_whose_node_has_not_started(shell: Shell, tmp_p
 
 
 def test_a_mistake_in_the_file_starts_nothing(shell: Shell, tmp_path: Path) -> None:
-    assert "line 3" in shell.ask("up", write(tmp_path, heads=2), code=2)["error"]
+    assert "head.count" in shell.ask("up", write(tmp_path, heads=2), code=2)["error"]
     assert os.listdir(shell.root) == ["holder"]
 
 
