@@ -28,7 +28,7 @@ def new_backup_path(name: str) -> str:
 
 def back_up_stopped(name: str, directories: Sequence[Path]) -> dict[str, Any]:
     """Works like `back_up_directories`, for `ftray down`. Raises BackupError."""
-    from ftray.admin.backup_of_stopped import back_up_directories  # The Raft library is slow to import.
+    from ftray.cli.backup_of_stopped import back_up_directories  # The Raft library is slow to import.
 
     if not any(map(Path.exists, directories)):
         return {"file": "", "warnings": []}

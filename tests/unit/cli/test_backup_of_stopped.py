@@ -7,7 +7,7 @@ import contextlib
 import pytest
 
 from ftray.admin.backup_file import read_backup
-from ftray.admin.backup_of_stopped import back_up_directories
+from ftray.cli.backup_of_stopped import back_up_directories
 from ftray.durable.replication import file_format
 from ftray.durable.replication.parts import split
 from ftray.gcs.files import OS_FILES
