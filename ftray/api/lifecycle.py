@@ -702,7 +702,9 @@ def _find(address: str) -> dict[str, Any] | None:
 
 
 def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = True) -> None:
-    """Ends the session. Everything that it started has stopped on return. Does nothing without a session.
+    """Ends the session. Does nothing without a session.
+
+    A cluster that `init` started has stopped on return. On another cluster, the job's workers exit a moment later.
 
     Unfinished tasks and actor calls end too, and one warning names them.
 
@@ -722,33 +724,42 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             core = session._ftray_core
             cluster_ends = _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
-            if failure is None and isinstance(sys.exception(), SystemExit | None) and not core.runtime.closed:
-                _warn_of_unfinished(core, cluster_ends)
+            warns = failure is None and isinstance(sys.exception(), SystemExit | None) and not core.runtime.closed
             if core.is_client:
+                if warns:
+                    from ftray.api.startup.unfinished_work import warn_client
+
+                    core.runtime.tell(warn_client, core.functions.internal_names)
                 core.leave(failure)
             else:
                 if failure is None and not (cluster_ends or core.runtime.closed) and session.session_dir:
                     job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)
+                with core.runtime.lock:
+                    left = core.tasks_left()
                 leave(core, node_ends=cluster_ends, failure=failure)
+                if warns and (left := left + core.raylet.tasks_left):
+                    from ftray.api.startup.unfinished_work import warn_of_unfinished
+
+                    warn_of_unfinished(left, core.functions.internal_names, cluster_ends)
         finally:
             node, _node = _node, None
             if node is not None:  # A private node first moves the objects that others still hold.
                 drain_ms = 0 if session.address_info["head"] else session._ftray_core.runtime.config.stop_drain_ms
                 node.stop(timeout_s=STOP_TIMEOUT_S + drain_ms / 1000)
+                _warn_of_cut_off(node)
         if session._ftray_printer is not None:
             session._ftray_printer.close()
         if session._ftray_trace is not None:
             session._ftray_trace.close()
 
 
-def _warn_of_unfinished(core: Any, cluster_ends: bool) -> None:
-    if core.is_client or core.submitter.table.by_id:  # Most programs need not import it.
-        from ftray.api.startup.unfinished_work import warn_of_unfinished
+def _warn_of_cut_off(node: NodeProcess) -> None:
+    import logging
 
-        if core.is_client:
-            core.runtime.tell(warn_of_unfinished, core.functions.internal_names, False)
-        else:
-            warn_of_unfinished(core, core.functions.internal_names, cluster_ends)
+    from ftray.wire.exit_limit import CUT_OFF, CUT_OFF_CODE
+
+    if node.process.returncode == CUT_OFF_CODE:
+        logging.getLogger("ftray").warning(CUT_OFF)
 
 
 def is_initialized() -> bool:

@@ -97,6 +97,7 @@ def run() -> int:
     from ftray.session.own_address import is_loopback
     from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
     from ftray.session.terminal import leave_terminal
+    from ftray.wire.exit_limit import CUT_OFF_CODE
     from ftray.wire.tls_setting import TLS_DIR_VARIABLE
 
     leave_terminal()
@@ -125,7 +126,8 @@ def run() -> int:
         gc.freeze()
         gc.enable()
 
-    return node.run(on_ready, reply_failure)
+    code = node.run(on_ready, reply_failure)
+    return CUT_OFF_CODE if not code and spec.lifeline and node.raylet.processes.has_untold_cut_off else code
 
 
 def main() -> NoReturn:

@@ -27,7 +27,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-STOP_TIMEOUT_S = 5.0
+STOP_TIMEOUT_S = 11.0
+"""Longer than the exit of workers may take (`raylet/workers/fork_server.py`)."""
 STDERR_TAIL_BYTES = 8192
 PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""

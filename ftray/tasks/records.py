@@ -139,6 +139,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     has_spent_retry: bool = False
     durable_caller: bytes = b""
     """The id of the calling durable actor, if the call has a `key`."""
+    is_read_ahead: bool = False
+    """An iterator has submitted it, whose reader may stop early without losing anything."""
     is_error_handled: bool = False
     """Whether a failure of the task is exempt from the reports of unread errors (`unread_errors.py`)."""
     heap_bytes: int = 0

@@ -18,7 +18,7 @@ import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic
 
 from ftray import system
@@ -73,7 +73,10 @@ class ActorPool(Generic[V]):
         self._idle: list[ActorHandle] = list(actors)
         for index, actor in enumerate(self._idle):
             _check_actor(actor, f"item {index} of the actors")
-        self._arrivals = Arrivals(get_core([actor._ftray_ref for actor in self._idle]))
+        self._core = get_core([actor._ftray_ref for actor in self._idle])
+        self._arrivals = Arrivals(self._core)
+        self._map_end = 0
+        """The calls below this index belong to a `map` whose results are being read."""
         self._slots: dict[int, _Slot] = {}
         """Submissions that have started and are not yet returned, by index."""
         self._slot_of: dict[bytes, _Slot] = {}
@@ -105,7 +108,16 @@ class ActorPool(Generic[V]):
         self._next_return = self._next_index
         for value in values:
             self.submit(fn, value)
-        return map(operator.call, repeat(take))  # Unlike a generator, it continues after an error.
+        end = self._next_index + len(self._queue)
+
+        def take_first() -> Any:
+            self._map_end = end
+            for object_id in list(self._slot_of):
+                self._core.mark_read_ahead(object_id)
+            return take()
+
+        # Unlike a generator, it continues after an error.
+        return map(operator.call, chain([take_first], repeat(take)))
 
     # --- one by one --------------------------------------------------------------------------------------------------
 
@@ -149,6 +161,8 @@ class ActorPool(Generic[V]):
             self._finished(slot)
         for object_id in slot.left:
             self._slot_of[object_id] = slot
+            if slot.index < self._map_end:
+                self._core.mark_read_ahead(object_id)
         self._arrivals.add(slot.left)
 
     def _start_queued(self) -> None:

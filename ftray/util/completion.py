@@ -320,6 +320,7 @@ class _Mapped(Completions[Any]):
     def _on_submitted(self, ref: Any) -> None:
         if not isinstance(ref, ObjectRef):
             raise TypeError(f"map_unordered calls functions with one result; this call returned {type(ref).__name__}")
+        self._core.mark_read_ahead(ref._id)
         self._submitted.append(ref)
         self._unsubmitted.clear()
 

@@ -279,6 +279,16 @@ class FilesKept(Message, tag=85):
     host: str
 
 
+class TasksLeft(Message, tag=185):
+    """To an exiting driver, before its last output: unfinished tasks of one name that a worker has submitted."""
+
+    name: str
+    origin: str
+    """The name of their function or class."""
+    outlive_job: bool
+    count: int
+
+
 class WorkerAssigned(Message, tag=48):
     """To a worker: it belongs to this job from now on."""
 
@@ -339,12 +349,13 @@ class ClientQuery(Message, tag=54):
     arguments: dict[str, Any] = {}
 
 
-class HasUnreadErrors(Message, tag=183):
-    """From a worker to its raylet, once: a task that it owns has failed."""
+class HasExitReports(Message, tag=183):
+    """From a worker to its raylet, once: it owns tasks, which may fail or stay unfinished."""
 
 
-class ReportUnreadErrors(Message, tag=184):
-    """To such a worker when its driver exits: log the errors that nobody has read, then send a `ClientReply`."""
+class ReportAtExit(Message, tag=184):
+    """To such a worker when its driver exits: log the errors that nobody has read, then send a `ClientReply`, whose
+    payload is a list of `TasksLeft`."""
 
     request: int
 
@@ -438,6 +449,7 @@ ANY_MESSAGE = (
     | DeathCauseReply
     | LogLines
     | FilesKept
+    | TasksLeft
     | WorkerAssigned
     | CreateActor
     | ExitWorker
@@ -470,8 +482,8 @@ ANY_MESSAGE = (
     | WaitMessage
     | FenceMessage
     | ReportUsage
-    | HasUnreadErrors
-    | ReportUnreadErrors
+    | HasExitReports
+    | ReportAtExit
     | RecordHistory
     | ReportMetrics
     | ReportTasks

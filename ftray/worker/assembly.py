@@ -17,7 +17,7 @@ from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.waits.facts import ProcessFacts, ProcessFactsWanted
 from ftray.waits.notices import Notice, Spilled
-from ftray.wire.messages import ClientQuery, ClientReply
+from ftray.wire.messages import ClientQuery, ClientReply, ReportAtExit
 from ftray.wire.queries import Handlers
 from ftray.worker.core import Core
 from ftray.worker.diagnostics import hints
@@ -42,6 +42,7 @@ def assemble(runtime: Runtime, session_dir: str, log_sink: LogSink = None, trace
     core = Core(runtime, GcsAccess(runtime.reactor, client), log_sink=log_sink, trace_sink=trace_sink)
     add_submission(core)
     core.raylet.router.register(ClientQuery, partial(_on_query, core))
+    core.raylet.router.register(ReportAtExit, partial(_on_driver_exit, core))
     core.peers.serve(import_paths.GetImportPaths, import_paths.on_query)
     return core
 
@@ -52,6 +53,11 @@ def begin(core: Core, worker_id: bytes, endpoint: str, gcs_client_id: bytes = b"
     core.gcs.client.rename(gcs_client_id or worker_id)
     Reporter(core.runtime, core.raylet.router, lambda: core.raylet.link)
     set_default_ref_loader(core.objects.ref_loader(None))
+
+
+def _on_driver_exit(core: Core, message: ReportAtExit) -> None:
+    core.objects.error_reports.on_driver_exit()
+    core.raylet.send(ClientReply(message.request), msgspec.msgpack.encode(core.tasks_left()))
 
 
 def _on_query(core: Core, message: ClientQuery) -> None:

@@ -15,6 +15,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import LocalRayletDiedError
+from ftray.ids import TASK_ID_BYTES
 from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.reference_types import AllRegistered, FreedValues, ReviewLineage
 from ftray.ownership.references import (
@@ -34,7 +35,7 @@ from ftray.wire.owner_messages import OwnersDecided
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.repeats import RepeatedArguments
-from ftray.worker.rpc.function_table import RELEASE_BYTES, FunctionTable
+from ftray.worker.rpc.function_table import RELEASE_BYTES, FunctionTable, is_internal_code
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import log_summary
@@ -45,6 +46,7 @@ from ftray.worker.runtime.state import Runtime, current, not_initialized
 from ftray.worker.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
+    from ftray.wire.messages import TasksLeft
     from ftray.lineage.reconstruction import Reconstruction
     from ftray.succession.worker.crashed_callers import CrashedCallers
     from ftray.succession.worker.escapes import Escapes
@@ -321,6 +323,23 @@ class Core:
         for worker_id in sorted(processes & message.successors.keys()):
             self.peers.drop_links(worker_id, message.node_id, message.why)
         self.runtime.flush()
+
+    def mark_read_ahead(self, object_id: bytes) -> None:
+        """Leaves this object's task out of `tasks_left`."""
+        if not self.is_client and (task := self.submitter.table.by_id.get(object_id[:TASK_ID_BYTES])) is not None:
+            task.is_read_ahead = True
+
+    def tasks_left(self) -> list[TasksLeft]:
+        """What this process has submitted and still wants, when its program ends. Under the lock."""
+        self.runtime.process_releases()  # A dropped generator ends its task.
+        tasks = self.submitter.table.by_id.values()
+        state = self.execution.state if self.execution is not None else None
+        if not tasks or (state is not None and is_internal_code(state.actor_class)):
+            return []
+        from ftray.worker.submission.lost_work import tasks_left  # Most programs need not import it.
+
+        left = tasks_left(tasks, self.streams.records, state.started if state else (), bool(self.runtime.detached))
+        return [each for each in left if each.origin not in self.functions.internal_names]
 
     def stop_loop(self) -> None:
         """Ends the service loop and the callback threads, and closes all links."""

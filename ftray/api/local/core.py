@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextvars
 import os
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -105,6 +106,8 @@ class LocalCore(Core):
 
     def stop_loop(self) -> None:
         """Also releases the functions' globals, as the exit of a worker would."""
+        if self._functions and threading.get_ident() not in self.callbacks.threads:
+            self.callbacks.finish()  # They release the actors.
         super().stop_loop()
         if self._functions:
             release_in_order(self._functions.clear)

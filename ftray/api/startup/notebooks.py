@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
@@ -24,6 +25,7 @@ from ftray.ids import TASK_ID_BYTES
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import QUEUED, SENT
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.submission.lost_work import name_of
 
 CHECK_S = 1.0
 """How often a cell that follows an interrupt is checked for a wait behind the interrupted work."""
@@ -94,7 +96,7 @@ class Notebook:
                 tasks = list(core.submitter.table.by_id.values())
             self._interrupted = {task.task_id for task in tasks}
             if tasks:
-                _tell(f"The interrupt has left {describe(tasks)} running or queued. {REMEDY}")
+                _tell(f"The interrupt has left {_describe(tasks)} running or queued. {REMEDY}")
 
 
 def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
@@ -115,7 +117,7 @@ def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
         queued = queued if awaited - interrupted else set()
         if queued and queued == before:
             _tell(
-                f"This cell waits while earlier work is still running: {describe(earlier)} from before the "
+                f"This cell waits while earlier work is still running: {_describe(earlier)} from before the "
                 f"interrupt. To run this cell first, interrupt it and cancel them: {REMEDY}"
             )
             return
@@ -126,6 +128,10 @@ def _is_behind(task: TaskRecord, has_tasks: bool, actors: Collection[bytes]) -> 
     if task.actor is None:
         return has_tasks and task.state is QUEUED
     return task.actor.actor_id in actors if task.state is SENT else task.state is QUEUED
+
+
+def _describe(tasks: Collection[TaskRecord]) -> str:
+    return describe(Counter(map(name_of, tasks)))
 
 
 def _tell(text: str) -> None:

@@ -1,6 +1,6 @@
 """Tells a program that ends which of its tasks and actor calls have not finished.
 
-Role: shell, in the process that owns them: a driver, or a client's proxy, whose log records reach the client.
+Role: shell, in a driver, or in a client's proxy, whose log records reach the client.
 """
 
 from __future__ import annotations
@@ -9,10 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from ftray.ids import TASK_ID_BYTES
-from ftray.tasks.actor_calls import REFUSING
-from ftray.tasks.records import TaskRecord
-from ftray.tasks.states import SENT
+from ftray.wire.messages import TasksLeft
 from ftray.worker.core import Core
 
 log = logging.getLogger("ftray.worker")
@@ -20,45 +17,27 @@ log = logging.getLogger("ftray.worker")
 NAMES_MAX = 3
 
 
-def describe(tasks: Collection[TaskRecord]) -> str:
-    counts = Counter(x.function.name if x.actor is None else f"{x.actor.name}.{x.method}" for x in tasks)
+def describe(counts: Counter[str]) -> str:
     names = [name for name, _ in counts.most_common(NAMES_MAX)] + ["..."] * (len(counts) > NAMES_MAX)
-    return f"{len(tasks):,} unfinished task{'s' if len(tasks) > 1 else ''} ({', '.join(names)})"
+    return f"{counts.total():,} unfinished task{'s' if counts.total() > 1 else ''} ({', '.join(names)})"
 
 
-def warn_of_unfinished(core: Core, internal_names: Collection[str], cluster_ends: bool) -> None:
-    """Logs one line, unless all has finished. Not under the lock."""
+def warn_client(core: Core, internal_names: Collection[str]) -> None:
+    """Not under the lock."""
     with core.runtime.lock:
-        tasks = [
-            task
-            for task in _still_wanted(core.submitter.table.by_id.values())
-            if not _is_internal(task, internal_names) and (cluster_ends or not _outlives_caller(task))
-        ]
-    if tasks:
+        left = core.tasks_left()
+    warn_of_unfinished(left, internal_names, cluster_ends=False)
+
+
+def warn_of_unfinished(left: Iterable[TasksLeft], internal_names: Collection[str], cluster_ends: bool) -> None:
+    """Logs one line, unless no work is lost."""
+    counts = Counter[str]()
+    for tasks in left:
+        if tasks.origin not in internal_names and (cluster_ends or not tasks.outlive_job):
+            counts[tasks.name] += tasks.count
+    if counts:
         log.warning(
             "the program ends with %s, whose work is lost: first wait for them with ftray.get or ftray.wait, or "
             "cancel them with ftray.cancel_all()",
-            describe(tasks),
+            describe(counts),
         )
-
-
-def _still_wanted(tasks: Iterable[TaskRecord]) -> Iterable[TaskRecord]:
-    """Leaves out what the program has cancelled, killed or stopped reading, and the later tasks that wait for that."""
-    given_up: set[bytes] = set()
-    for task in tasks:
-        is_killed = task.actor is not None and task.actor.state in REFUSING
-        lacks_input = any(object_id[:TASK_ID_BYTES] in given_up for _, object_id in task.deps)
-        if task.cancelled or task.saved_retries is not None or is_killed or lacks_input:
-            given_up.add(task.task_id)
-        else:
-            yield task
-
-
-def _is_internal(task: TaskRecord, names: Collection[str]) -> bool:
-    if task.rerun or task.is_error_handled or task.method in ("__ftray_ready__", "__ftray_terminate__"):
-        return True
-    return (task.function.own_name if task.actor is None else task.actor.name) in names
-
-
-def _outlives_caller(task: TaskRecord) -> bool:
-    return task.state is SENT and task.actor is not None and task.actor.is_detached

@@ -358,6 +358,12 @@ class LogHub:
             if stream.fd < 0 or not self._read(logs, stream):
                 break
 
+    def add_error_line(self, logs: WorkerLogs, text: str) -> None:
+        """Adds a line to the stderr of a worker that can no longer write it."""
+        stream = logs.streams[1]
+        self._read_all(logs, stream)
+        self._lines(logs, stream, [(stream.splitter.source, text.encode())])
+
     def finish(self, logs: WorkerLogs) -> None:
         """Reads and closes a reaped process's pipes, up to their capacity. Deletes the oldest workers' files."""
         for stream in logs.streams:

@@ -58,7 +58,7 @@ class WorkerQueries:
     ) -> None:
         """Sends each client a query, and calls `done` once with their replies, unordered."""
         arguments = query.wire_arguments()
-        self._gather(
+        self.gather(
             clients, lambda number: ClientQuery(number, query.what, arguments), query.decode_answer, timeout_ms, done
         )
 
@@ -66,9 +66,9 @@ class WorkerQueries:
         self, clients: Collection[Client], make: MakeRequest, timeout_ms: float, done: Callable[[], object]
     ) -> None:
         """Sends each client a message that it acknowledges, and calls `done` when all have."""
-        self._gather(clients, make, bytes, timeout_ms, lambda replies: done())
+        self.gather(clients, make, bytes, timeout_ms, lambda replies: done())
 
-    def _gather(
+    def gather(
         self,
         clients: Collection[Client],
         make: MakeRequest,
@@ -76,6 +76,7 @@ class WorkerQueries:
         timeout_ms: float,
         done: Callable[[list[Reply[A]]], object],
     ) -> None:
+        """Sends each client any message that has a `ClientReply`."""
         replies: list[Reply[A]] = []
 
         def on_reply(client: Client, payload: bytes | None, error: str) -> None:

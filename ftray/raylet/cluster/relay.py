@@ -41,7 +41,7 @@ LAST_OUTPUT_MS = 2_000.0
 RELAYED = (
     m.LeaseGranted, m.LeaseInfeasible, m.LeaseReclaim, m.LeaseEnvironmentFailed, m.WorkerKillNotice, m.LogLines,
     m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap, LeaseFenced,
-    m.FilesKept,
+    m.FilesKept, m.TasksLeft,
 )  # fmt: skip
 """What a node may send to a process of another."""
 

@@ -24,15 +24,15 @@ from ftray.backoff import Backoff
 from ftray.hash_seed import RANDOM_SEED, SEED_VARIABLE, format_seed, parse_seed
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
-from ftray.raylet.workers.fork_messages import MESSAGE_BYTES_MAX, Report, Request, decode_report, encode
-from ftray.raylet.workers.fork_server import END_MS, run_fork_server
+from ftray.raylet.workers.fork_messages import MESSAGE_BYTES_MAX, Reaped, Report, Request, decode_report, encode
+from ftray.raylet.workers.fork_server import WRITING_END_MS, run_fork_server
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
 RESEND_S = 0.002
 RESTART_S = Backoff(0.1, 10.0)
-CLOSE_MS = END_MS + 1_000
+CLOSE_MS = WRITING_END_MS + 1_000
 CLOSE_STEP_MS = 250
 
 
@@ -250,22 +250,24 @@ class ForkClient:
         code = os.waitstatus_to_exitcode(status)
         return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
-    def close(self) -> None:
+    def close(self) -> list[Reaped]:
         """Stops the fork server, which ends and reaps all workers, and waits. Call after the reactor has stopped."""
         self._drop_queue()
+        reaped: list[Reaped] = []
         if not self.running:
-            return
+            return reaped
         self.running = False
         try:
-            if not self._wait_for_end_of_file():
+            if not self._wait_for_end_of_file(reaped):
                 log.error("the fork server %d does not exit: killing it", self.pid)
                 system.kill(self.pid, signal.SIGKILL)
             system.waitpid(self.pid, 0)
         except (ChildProcessError, ProcessLookupError):
             pass
         self._process.sock.close()
+        return reaped
 
-    def _wait_for_end_of_file(self) -> bool:
+    def _wait_for_end_of_file(self, reaped: list[Reaped]) -> bool:
         """Sends end-of-file and waits for the fork server's. False on timeout.
 
         A freeze of the machine counts as one step at most: the fork server could not end its workers in that time.
@@ -278,8 +280,11 @@ class ForkClient:
             sock.shutdown(socket.SHUT_WR)
             while left_ms > 0:
                 began_ms = self._reactor.now_ms()
-                if poll.poll(CLOSE_STEP_MS) and not sock.recv(MESSAGE_BYTES_MAX):
-                    return True
+                if poll.poll(CLOSE_STEP_MS):
+                    if not (data := sock.recv(MESSAGE_BYTES_MAX)):
+                        return True
+                    if isinstance(report := decode_report(data), Reaped):
+                        reaped.append(report)
                 left_ms -= min(self._reactor.now_ms() - began_ms, CLOSE_STEP_MS)
         except OSError:  # it has died, with requests unread
             return True

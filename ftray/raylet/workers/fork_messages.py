@@ -65,6 +65,8 @@ class Reaped(msgspec.Struct, array_like=True, tag=5):
     status: int
     left_processes: bool = False
     """The worker has exited by itself, and processes that it had started outside its group still run."""
+    is_cut_off: bool = False
+    """The worker was killed because its exit functions took too long."""
 
 
 class Load(msgspec.Struct, array_like=True, tag=8):

@@ -12,8 +12,9 @@ Rules:
   worker. Those of a worker that exits by itself, such as an idle one, may still serve its job: the node kills them when
   that ends.
 - For a graceful exit a worker gets SIGTERM, and runs the user's `atexit` functions (`worker/execution/shutdown.py`). It
-  is killed unless it begins within `BEGIN_MS` and finishes within `END_MS`. A request with a grace time replaces both
-  limits, and extends to the worker's descendants. The worker's end is then reported when they have ended too.
+  is killed unless it begins within `BEGIN_MS` and finishes within `END_MS`, or `WRITING_END_MS` if it keeps writing.
+  A request with a grace time replaces these limits, and extends to the worker's descendants. The worker's end is then
+  reported when they have ended too.
 - It exits with the node, on end-of-file or its parent-death signal (SIGTERM), after ending all workers. It ignores
   SIGTERM while the node lives. If it is killed, the workers' parent-death signal ends them.
 
@@ -79,6 +80,8 @@ LATER_BUSY_S = 5.0
 """For so long, these imports also wait for a free CPU, so that they do not slow a short program down."""
 BEGIN_MS = 1_000
 END_MS = 3_000
+WRITING_END_MS = 9_000
+"""A worker gets another `END_MS` whenever it has written something, up to this total."""
 POLL_MS = 20
 """The poll period while workers exit or library servers work."""
 ENDING = "ftray:ending"
@@ -91,6 +94,9 @@ class _Ending(NamedTuple):
     begin_s: float
     end_s: float
     has_grace: bool = False
+    written: str | None = None
+    """What `_written` has returned at `begin_s`, or when `end_s` was last extended."""
+    is_cut_off: bool = False
 
 
 class ForkServer:
@@ -111,6 +117,7 @@ class ForkServer:
         self._left: set[int] = set()
         """The marks of workers that have exited by themselves, and left processes."""
         self._stopping = False
+        self._is_signalled = False
         self._pid = system.getpid()
         self._node_pid = system.getppid()
         if system.owns_interpreter:
@@ -191,6 +198,7 @@ class ForkServer:
                 self._library_servers().stop(request.server_id)
             elif isinstance(request, Terminating):
                 self._termination.set_node_terminating()
+                self._is_signalled = True
             else:
                 self._stop(request)
 
@@ -260,9 +268,12 @@ class ForkServer:
 
     def _kill_overdue(self, everything: bool = False) -> None:
         now_s = math.inf if everything else system.monotonic()
-        for pid, (begin_s, end_s, _) in self._ending.items():
-            if now_s > end_s or (now_s > begin_s and system.process_name(pid) != ENDING):
-                _kill_group(pid)
+        for pid, ending in self._ending.items():
+            if now_s > ending.begin_s:
+                if ending.has_grace or system.process_name(pid) != ENDING:
+                    _kill_group(pid)
+                else:
+                    self._ending[pid] = _extend_or_kill(pid, ending, now_s)
         running = set(system.marked_processes(self._outlived).values()) if self._outlived else ()
         for mark, (reaped, end_s) in list(self._outlived.items()):
             if now_s > end_s or mark not in running:
@@ -291,6 +302,7 @@ class ForkServer:
         if not has_grace:
             _kill_group(pid)  # until it is reaped, its pid still names this group
         reaped = Reaped(worker_id, pid, os.waitstatus_to_exitcode(system.waitpid(pid, 0)[1]))
+        reaped.is_cut_off = ending is not None and ending.is_cut_off
         if has_grace and ending is not None:
             self._outlived[mark] = reaped, ending.end_s
             return
@@ -310,7 +322,9 @@ class ForkServer:
     def _end(self, wake: system.poll, wake_r: int) -> NoReturn:
         for pid in self._workers:
             self._request_exit(pid)
-        latest_s = system.monotonic() + END_MS / 1000  # The node does not wait for a longer grace time.
+        # The node does not wait for a longer grace time. After a signal, its sender may soon kill the node.
+        has_grace = self._outlived or any(ending.has_grace for ending in self._ending.values())
+        latest_s = system.monotonic() + (END_MS if has_grace or self._is_signalled else WRITING_END_MS) / 1000
         while True:
             self._reap()
             if not self._workers and not self._outlived:
@@ -319,6 +333,25 @@ class ForkServer:
             if wake.poll(POLL_MS):
                 system.read(wake_r, 4096)
             self._kill_overdue(everything=system.monotonic() > latest_s)
+
+
+def _extend_or_kill(pid: int, ending: _Ending, now_s: float) -> _Ending:
+    """For a worker that runs its exit functions."""
+    if now_s <= ending.end_s:
+        return ending if ending.written is not None else ending._replace(written=_written(pid))
+    latest_s = ending.begin_s + (WRITING_END_MS - BEGIN_MS) / 1000
+    if now_s < latest_s and (written := _written(pid)) != (ending.written or ""):
+        return ending._replace(end_s=min(now_s + END_MS / 1000, latest_s), written=written)
+    _kill_group(pid)
+    return ending._replace(is_cut_off=True)
+
+
+def _written(pid: int) -> str:
+    """The kernel's count of the bytes that a process has written, or ''."""
+    try:
+        return (system.read_kernel_file(f"/proc/{pid}/io") or "").partition("wchar:")[2].partition("\n")[0]
+    except OSError:
+        return ""
 
 
 def _kill_group(pid: int) -> None:

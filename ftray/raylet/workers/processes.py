@@ -25,10 +25,11 @@ from ftray.raylet.base.logs import LogHub, WorkerLogs
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
-from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Kill, Loaded, Report, ServerGone
+from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Kill, Loaded, Reaped, Report, ServerGone
 from ftray.raylet.workers.other_python import is_command
 from ftray.raylet.workers.worker_program import mark_of, signal_marked
 from ftray.store.scoreboard import Scoreboard, Scoreboards
+from ftray.wire.exit_limit import CUT_OFF
 from ftray.wire.messages import PrepareExit
 from ftray.wire.reactor import Reactor
 
@@ -90,6 +91,8 @@ class Processes:
         self.actor_owner = actor_owner
         self.by_id: dict[bytes, Process] = {}
         self._scoreboards = Scoreboards(info.arena_fd, info.arena_bytes)
+        self.has_untold_cut_off = False
+        """A worker's exit was cut off after its driver had left."""
         self._left: dict[bytes, set[int]] = {}
         """By running job: the marks of its exited workers that have left processes."""
         self.on_exit: Event[[Process]] = Event()
@@ -188,8 +191,10 @@ class Processes:
 
     def close(self) -> None:
         """Ends the fork server and all workers, and reads their last output. Call it without the lock."""
-        self.forker.close()
+        reaped = self.forker.close()
         with self._reactor.lock:
+            for report in reaped:
+                self._note_cut_off(report)
             for job_id in list(self._left):  # A replaced fork server does not know them.
                 self.on_job_ended(job_id)
             for process in self.by_id.values():
@@ -217,7 +222,16 @@ class Processes:
         else:
             if report.left_processes:
                 self._keep_until_job_ends(process)
+            self._note_cut_off(report)
             self._reaped(process, report.status)
+
+    def _note_cut_off(self, report: Reaped) -> None:
+        process = self.by_id.get(report.worker_id)
+        if report.is_cut_off and process is not None and process.logs is not None:
+            log.warning("pid %d: %s", report.pid, CUT_OFF)
+            self._logs.add_error_line(process.logs, CUT_OFF)
+            job = self._job_of(process)
+            self.has_untold_cut_off |= job is None or job.ended or not self.forker.running
 
     def _keep_until_job_ends(self, process: Process) -> None:
         job = self._job_of(process)

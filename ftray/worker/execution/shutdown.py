@@ -31,6 +31,7 @@ from typing import NoReturn
 import msgspec
 
 from ftray import system
+from ftray.wire.exit_limit import CUT_OFF
 from ftray.wire.messages import ReportTimeline, Unregister
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.signals import EXIT_SIGNAL
@@ -284,7 +285,10 @@ class Shutdown:
     def _exit_at_deadline(self) -> None:
         system.sleep(EXIT_TIMEOUT_S)
         try:
+            is_cut_off = self._started and not self._finished
             self._send_last_messages()
+            if is_cut_off and system.owns_interpreter:
+                system.write(2, f"{CUT_OFF}\n".encode())  # The main thread may hold the locks of logging.
         finally:
             system.exit_now(self._signal_code or self._state.exit_code)
 

@@ -16,7 +16,6 @@ from ftray.history.events import NAME_CHARS_MAX, clip
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import describe_error
 from ftray.tasks.unread_errors import Failure, Reports, UnreadErrors
-from ftray.wire.messages import ClientReply, HasUnreadErrors, ReportUnreadErrors
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -36,17 +35,14 @@ class ErrorReports:
         self._reports = Reports()
         self._pause_ms = COUNT_MS.first
         self._is_counting = False
-        self._has_told_raylet = False
-        raylet.router.register(ReportUnreadErrors, self._on_driver_exit)
 
     def add(self, failure: Failure, entries: Iterable[Entry]) -> None:
         """Records a failure that can be read through these objects. Call it before they wake their waiters."""
         runtime = self._runtime
         if runtime.closed or not runtime.config.report_unread_errors:
             return
-        if not (runtime.is_driver or failure.is_handled or self._has_told_raylet):
-            self._has_told_raylet = True
-            self._raylet.send(HasUnreadErrors())
+        if not failure.is_handled:
+            self._raylet.note_exit_reports()
         self.unread.hold(failure, entries)
 
     def close(self, job_ends: bool) -> None:
@@ -63,13 +59,12 @@ class ErrorReports:
             self.unread.report_held(survives)
         self._log_counts()
 
-    def _on_driver_exit(self, message: ReportUnreadErrors) -> None:
+    def on_driver_exit(self) -> None:
         if self._runtime.detached:  # It may yet read what it holds.
             self._runtime.process_releases()
             self._log_counts()
         else:
             self.close(job_ends=True)
-        self._raylet.send(ClientReply(message.request))
 
     def _report(self, failure: Failure) -> None:
         if os.environ.get(RAY_VARIABLE) == "1":

@@ -162,6 +162,10 @@ class HeldCode:
         return [x for x in unused if x not in self.kept]
 
 
+def is_internal_code(code: object) -> bool:
+    return str(getattr(code, "__module__", "")).startswith(("ftray.", "ray."))
+
+
 class FunctionTable:
     split_bytes_max = 0
     """Code up to this size is accepted even if it must be stored in parts. The alias sets it."""
@@ -180,7 +184,7 @@ class FunctionTable:
         peers.serve(GetFunction, self._on_query)
 
     def note_use(self, code: Any) -> None:
-        if str(getattr(code, "__module__", "")).startswith(("ftray.", "ray.")):
+        if is_internal_code(code):
             self.internal_names.add(code.__name__)
 
     def export(self, function: FunctionInfo, data: bytes, droppable: bool = False) -> None:

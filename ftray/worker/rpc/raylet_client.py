@@ -52,6 +52,8 @@ class RayletClient:
         self.output_ended: Answer = Answer()
         """Set after a driver unregisters, once the raylet has sent all worker output."""
         self.kept_files: list[m.FilesKept] = []
+        self.tasks_left: list[m.TasksLeft] = []
+        self._has_exit_reports = False
         self._pending: PendingRequests[Any, bytes] = PendingRequests()
         self._failure: BaseException | None = None
         """Why the pending requests were answered with None."""
@@ -76,6 +78,7 @@ class RayletClient:
         router.register_with_payload(m.Registered, self._on_registered)
         router.register(m.LogLines, self._on_log_lines)
         router.register(m.FilesKept, self.kept_files.append)
+        router.register(m.TasksLeft, self.tasks_left.append)
         router.register(m.TraceEvents, self._on_trace_events)
         if runtime.is_driver:
             router.register(m.ExitWorker, self._on_node_stopping)
@@ -90,6 +93,12 @@ class RayletClient:
         """Queues a message, under the lock."""
         if self.link is not None:
             self.link.send(message, payload)
+
+    def note_exit_reports(self) -> None:
+        """Has this worker asked for its unread errors and unfinished tasks when its driver exits. Under the lock."""
+        if not (self._has_exit_reports or self._runtime.is_driver):
+            self._has_exit_reports = True
+            self.send(m.HasExitReports())
 
     def request(self, make: MakeRequest, callback: Callable[[Any, Any], None]) -> None:
         """Sends a request; `callback(message or None, payload)` runs under the lock. Under the lock."""

@@ -98,6 +98,7 @@ class ActorSubmitter:
     ) -> None:
         self._runtime = runtime
         self._gcs = gcs
+        self._raylet = raylet
         self._liveness = liveness
         self._objects = objects
         self._peers = peers
@@ -135,6 +136,7 @@ class ActorSubmitter:
             calls = ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
             self.calls[actor_id] = calls
             self.handles.add(calls.handle_id)
+            self._raylet.note_exit_reports()
             self._gcs.watch_actor(actor_id, self._on_record)
         calls.unowned = False
         return calls

@@ -85,6 +85,7 @@ class LeaseRequests:
                 cls.sent_want = cls.want
                 if observer is not None:
                     observer.on_leases_requested(cls.name, cls.want)
+                raylet.note_exit_reports()
                 raylet.send(
                     LeaseDemand(
                         cls.class_id,

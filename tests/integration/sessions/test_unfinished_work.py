@@ -78,3 +78,53 @@ ftray.shutdown()
         assert "ends with 1 unfinished task (stuck)" in line
         (tmp_path / "ended").touch()
         assert wait_for_text(tmp_path / "second") == "written"
+
+
+def test_what_finished_tasks_and_calls_have_submitted_is_counted() -> None:
+    code = """
+@ftray.remote
+def launch():
+    return [stuck.remote(), stuck.remote()]
+
+@ftray.remote
+class Caller:
+    def call(self, log):
+        log.write.remote("never", "")
+
+ftray.init(num_cpus=1)
+log, caller = Log.remote(), Caller.remote()
+refs = ftray.get([launch.remote(), caller.call.remote(log)])
+stuck.remote()
+"""
+    with run_driver(PROGRAM + code) as driver:
+        [line] = driver.err.splitlines()
+    assert "ends with 4 unfinished tasks (stuck, Log.write)" in line
+
+
+def test_a_break_out_of_an_iterator_is_silent() -> None:
+    code = """
+def first_only(number):
+    if number:
+        threading.Event().wait()
+
+@ftray.remote(num_cpus=0)
+def stream():
+    yield 0
+    threading.Event().wait()
+
+@ftray.remote
+class Member:
+    def run(self, number):
+        first_only(number)
+
+ftray.init(num_cpus=2)
+held = stream.remote()
+pool = ftray.util.ActorPool([Member.remote()])
+next(held)
+next(pool.map(lambda actor, number: actor.run.remote(number), range(3)))
+next(ftray.util.map_unordered(Member.remote().run, range(3)))
+next(stream.remote())
+stream.remote()
+"""
+    with run_driver(PROGRAM + code) as driver:
+        assert driver.err == ""

@@ -216,3 +216,32 @@ def test_local_mode_closes_the_files_of_tasks_and_waits_for_no_node(tmp_path: Pa
     """
     with Driver(code, {"FOLDER": str(tmp_path)}) as driver:
         assert driver.finish() == 0, driver.dump()
+
+
+@pytest.mark.slow
+def test_an_exit_function_may_go_on_while_it_writes_and_is_named_if_it_is_cut_off(tmp_path: Path) -> None:
+    code = """
+    import atexit
+    ftray.init(num_cpus=1)
+    path = os.path.join(os.environ["FOLDER"], "rows")
+
+    def save():
+        with open(path, "wb", buffering=0) as file:
+            for _ in range(40):
+                file.write(b"x")
+                time.sleep(0.1)
+
+    @ftray.remote
+    class Actor:
+        def __init__(self, *call):
+            atexit.register(*call)
+
+    actors = Actor.remote(save), Actor.remote(time.sleep, 100)
+    ftray.get([actor.__ftray_ready__.remote() for actor in actors])
+    ftray.shutdown()
+    assert os.path.getsize(path) == 40
+    """
+    with Driver(code, {"FOLDER": str(tmp_path)}) as driver:
+        assert driver.finish() == 0, driver.dump()
+        [line] = driver.err.splitlines()
+    assert "atexit functions or finalisers took too long" in line

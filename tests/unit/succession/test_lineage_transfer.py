@@ -51,7 +51,7 @@ CLASS_STATE = {
 RUN_STATE = {
     "awaits_commit", "cancelled", "created_s", "deps_left", "expect_us", "full_nodes", "has_spent_retry", "heap_bytes",
     "is_error_handled", "last_run", "losses", "original", "parent_id", "pursued", "push_number", "pushed", "reason",
-    "rerun", "saved_retries", "state", "wave", "work_us", "delays",
+    "rerun", "saved_retries", "state", "wave", "work_us", "delays", "is_read_ahead",
 }  # fmt: skip
 """The fields of a task's record that a successor starts afresh."""
 
