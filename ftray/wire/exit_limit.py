@@ -2,6 +2,7 @@
 
 Role: logic.
 """
+from __future__ import annotations
 
 CUT_OFF = (
     "a worker was killed because its atexit functions or finalisers took too long, so what they save may be "

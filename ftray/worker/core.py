@@ -46,12 +46,12 @@ from ftray.worker.runtime.state import Runtime, current, not_initialized
 from ftray.worker.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.wire.messages import TasksLeft
     from ftray.lineage.reconstruction import Reconstruction
     from ftray.succession.worker.crashed_callers import CrashedCallers
     from ftray.succession.worker.escapes import Escapes
     from ftray.succession.worker.ownership_transfer import OwnershipTransfer
     from ftray.tasks.policy import OwnerPolicy
+    from ftray.wire.messages import TasksLeft
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.execution_wiring import Execution
     from ftray.worker.submission.actor_submitter import ActorSubmitter

@@ -106,7 +106,7 @@ def _release_users_modules() -> None:
     gc.collect()
     threading.excepthook = lambda _: None  # An interpreter would have stopped the threads that now miss a global.
     for anchor in anchors:
-        variables = function.__globals__ if (function := anchor()) is not None else {}
+        variables: dict[str, Any] = getattr(anchor(), "__globals__", {})
         for name in reversed(list(variables)):
             if not name.startswith("__") and not issubclass(type(variables.get(name)), _KEPT):
                 variables.pop(name, None)
