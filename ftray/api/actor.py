@@ -22,7 +22,7 @@ from ftray.api.actor_handles import _load_handle as _load_handle  # pickled hand
 from ftray.api.calls import actor_facts
 from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts
 from ftray.api.calls.adoption import complete_adoption, have_adopted
-from ftray.api.calls.arguments import pack, serialize_code
+from ftray.api.calls.arguments import pack, serialize_watched
 from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import (
     ACTOR_OPTIONS,
@@ -310,10 +310,11 @@ class ActorClass(Makes[T, P]):
         if info is None or (definition.watch is not None and not definition.watch.is_current()):
             watch = watch_of(definition.cls, core.runtime.config)
             try:
-                info, data = serialize_code(core, definition.cls, definition.cls.__name__)
+                info, data = serialize_watched(core, definition.cls, definition.cls.__name__, watch)
             except SerializationError:
-                if info is None or definition.watch is None or not definition.watch.ignore_caches():
+                if not (info and watch and definition.watch and watch.differs_only_in_caches(definition.watch)):
                     raise
+                definition.watch = watch
                 return info
             core.functions.export(info, data, droppable=True)
             definition.watch = watch

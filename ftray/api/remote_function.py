@@ -21,7 +21,7 @@ from ftray.api.calls.placing import Placing, is_placed, placing_of
 from ftray.api.calls.redefinitions import Watch
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute
-from ftray.api.calls.versions import Snapshot, Version
+from ftray.api.calls.versions import Snapshot
 from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
@@ -32,6 +32,7 @@ from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core, core_or_none, process
+from ftray.worker.execution.variables import CHANGES
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.interrupts import deliver_after_pickling
@@ -71,7 +72,7 @@ class RemoteFunction(Runs[F]):
         self._checkpointing: Submitter | None = None
         self._core: Core | None = None
         self._watch: Watch | None = None
-        self._version: Version | None = None
+        self._changes: Any = None
         self._ftray_info: FunctionInfo
         self._num_returns: int
         self._arity: Arity
@@ -160,7 +161,7 @@ class RemoteFunction(Runs[F]):
         if checkpointing is not None:
             checkpointing.set_environment(environment)
         self._checkpointing = checkpointing
-        self._ftray_info, self._version, self._watch = info, snapshot.version, snapshot.watch
+        self._ftray_info, self._changes, self._watch = info, snapshot.changes, snapshot.watch
         self._core = core
 
     def _ftray_follow(self, core: Core) -> None:
@@ -175,12 +176,14 @@ class RemoteFunction(Runs[F]):
         elif _is_measured_separately(self._task_options):
             info = info.measured_separately(self._task_options.name)
             info.take_estimates(earlier)
-        self._ftray_info, self._version, self._watch = info, snapshot.version, snapshot.watch
+        self._ftray_info, self._changes, self._watch = info, snapshot.changes, snapshot.watch
 
     def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None, Snapshot]:
         """Sends the function unless another option set has. Also returns its submitter in a job with checkpoints."""
         earlier: Snapshot | None = self._shared.get(core.runtime.worker_id)
         snapshot = earlier if earlier is not None and earlier.is_current() else Snapshot(core, self._function, earlier)
+        if earlier is not self._shared.get(core.runtime.worker_id):  # Another thread has replaced it.
+            return self._ftray_export(core)
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
             from ftray.checkpoints.api.functions import bind
@@ -189,11 +192,14 @@ class RemoteFunction(Runs[F]):
         try:
             info = snapshot.info(core, checkpointing and checkpointing.variant, checkpointing and checkpointing.runner)
         except SerializationError:
-            if earlier is None or earlier is snapshot or earlier.watch is None or not earlier.watch.ignore_caches():
+            old, new = earlier and earlier.watch, snapshot.watch
+            if not (earlier and old and new) or old is new or old.sent or not new.differs_only_in_caches(old):
                 raise
+            earlier.watch = new
             return self._ftray_export(core)
         if snapshot is not earlier:
-            self._shared.clear()
+            if earlier is None:
+                self._shared.clear()
             self._shared[core.runtime.worker_id] = snapshot
             if earlier is not None and earlier.watch is not None:
                 earlier.watch.expire()
@@ -235,11 +241,9 @@ class RemoteFunction(Runs[F]):
         submit = None
         if self._checkpointing is not None:
             context, args, submit = self._checkpointing.prepare(context, args, kwargs, options.directory)
-        info, version = self._ftray_info, self._version
-        if version is not None:
-            kwargs = version.attach(kwargs)
-            if version.is_worth_exporting:
-                self._ftray_follow(core)
+        info = self._ftray_info
+        if self._changes is not None:
+            kwargs[CHANGES] = self._changes
         data, deps, holds, kept = pack(core, args, kwargs, info.name) if args or kwargs else NOTHING
         count = self._num_returns
         if info.captured_ids:

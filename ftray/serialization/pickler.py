@@ -42,6 +42,8 @@ class _Context(threading.local):
     """References that this thread has pickled out of band; None outside `noting_pinned`."""
     loader: Callable[..., Any] | None = None
     """Creates the references of the value this thread is deserialising."""
+    holders: list[Any] | None = None
+    """Of the function that this thread has just unpickled (`places.py`)."""
     is_for_digest = False
     """Whether this thread pickles a value only for its digest. References are then alike, and code has only names."""
 

@@ -18,6 +18,9 @@ from cloudpickle import cloudpickle
 
 OBJECTS_MAX = 10_000
 _IMPORT_NAME = opmap["IMPORT_NAME"]
+_STORES = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "STORE_SUBSCR"
+_NAMING = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR"
+_ADDERS = "add", "append", "appendleft", "extend", "insert", "setdefault", "update"
 
 
 def functions_of(root: Any) -> Iterator[FunctionType]:
@@ -54,14 +57,36 @@ def functions_of(root: Any) -> Iterator[FunctionType]:
                     ahead.append(object.__getattribute__(value, "__dict__").get("__wrapped__"))
 
 
-def globals_read_by(function: FunctionType) -> list[str]:
-    return [name for code in _codes(function.__code__) for name in _operands(code, "LOAD_GLOBAL", "LOAD_NAME")]
+def uses_of_globals(function: FunctionType) -> list[tuple[str, tuple[bool, Any] | None]]:
+    """The globals that a function reads. Each comes with (True, key) if only that constant item is used, with
+    (False, name) if only that attribute is, and else with None."""
+    return [use for code in _codes(function.__code__) for use in _uses(code)]
 
 
-def names_assigned_by(function: FunctionType) -> list[str]:
-    """The globals, closure variables and attributes that the function sets."""
-    stores = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR"
-    return [name for code in _codes(function.__code__) for name in _operands(code, *stores)]
+@functools.lru_cache(maxsize=1024)
+def _uses(code: CodeType) -> tuple[tuple[str, tuple[bool, Any] | None], ...]:
+    import dis
+
+    steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    uses: dict[tuple[str, tuple[bool, Any] | None], None] = {}
+    for load, second, third in zip(steps, steps[1:], [*steps[2:], steps[-1]]):
+        if load.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+            is_constant = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and type(second.argval) in (str, int)
+            if is_constant and (third.opname in ("BINARY_SUBSCR", "STORE_SUBSCR") or third.argrepr == "[]"):
+                uses[load.argval, (True, second.argval)] = None
+            else:
+                uses[load.argval, (False, second.argval) if second.opname == "LOAD_ATTR" else None] = None
+    return tuple(uses)
+
+
+def names_changed_by(function: FunctionType) -> list[str]:
+    """The globals, closure variables and attributes that the function assigns, or whose values it adds to."""
+    import dis
+
+    steps = [each for code in _codes(function.__code__) for each in dis.get_instructions(code)]
+    starts = [each.positions and each.positions[::2] for each in steps]  # `a.b[c]` starts where `a` and `a.b` do.
+    targets = {start for each, start in zip(steps, starts) if each.opname in _STORES or each.argval in _ADDERS}
+    return [each.argval for each, start in zip(steps, starts) if start in targets and each.opname in _NAMING]
 
 
 def is_sent_by_value(code: FunctionType | type) -> bool:

@@ -15,13 +15,15 @@ Rejected: a hold on each captured object (there may be thousands, and each call 
 from __future__ import annotations
 
 import logging
+from io import BytesIO
 from typing import Any
 
 from msgspec.structs import replace
 
 from ftray import system
+from ftray.api.calls.redefinitions import Watch
 from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
-from ftray.serialization.pickler import noting_pinned
+from ftray.serialization.pickler import ValuePickler, noting_pinned
 from ftray.tasks.records import FunctionInfo
 from ftray.waits.waste import STEP_MIN_S
 from ftray.wire.user_signals import deferred
@@ -105,14 +107,23 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], name: str, l
     return data, tuple(deps), tuple(ids), kept
 
 
-def serialize_code(core: Core, code: Any, name: str) -> tuple[FunctionInfo, bytes]:
+def serialize_code(core: Core, code: Any, name: str, using: Any = None) -> tuple[FunctionInfo, bytes]:
     """Serializes a function or class, and bundles what it captures. Not under the lock. Raises SerializationError."""
     with noting_pinned() as captured:
-        data, function_id = serialize_function(code)
+        data, function_id = serialize_function(code, using)
     info = FunctionInfo(function_id, name)
     if captured and core.runtime.escapes is not None:
         info.captured_ids = core.on_cluster(_bundle, core, list(captured))
     return info, data
+
+
+def serialize_watched(core: Core, code: Any, name: str, watch: Watch | None) -> tuple[FunctionInfo, bytes]:
+    """Like `serialize_code`, and makes the watch follow all code in the pickle."""
+    pickler = ValuePickler(file := BytesIO())
+    serialized = serialize_code(core, code, name, (file, pickler))
+    if watch is not None:
+        watch.add_pickled(pickler.memo.copy())
+    return serialized
 
 
 def _bundle(core: Core, captured: list[ObjectRef[Any]]) -> tuple[bytes, ...]:

@@ -1,4 +1,4 @@
-"""Tells when a function or class must be pickled again, because something that it reads has changed.
+"""Tells which of the variables that a function or class reads have changed.
 
 Role: shell, on the user's thread. A `Watch` walks what the pickle of the code would contain, and remembers which object
 each variable, attribute and item is. Each call then compares identities, which runs none of the user's code.
@@ -11,23 +11,25 @@ Rejected: pickling at each call (ten times the cost of a submission); watchers o
 
 from __future__ import annotations
 
+import copyreg
 import functools
 import logging
 import sys
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from operator import is_
-from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType, NoneType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any
 from weakref import WeakSet
 
 from ftray import system
 from ftray.config import Config
-from ftray.serialization.pickler import is_ndarray
-from ftray.serialization.reached_code import globals_read_by, is_of_library, is_sent_by_value, names_assigned_by
+from ftray.serialization.pickler import is_ndarray, registered
+from ftray.serialization.places import UNBOUND, space_of
+from ftray.serialization.reached_code import is_of_library, is_sent_by_value, names_changed_by, uses_of_globals
 
 log = logging.getLogger("ftray.worker")
 
@@ -39,8 +41,8 @@ BUFFER_BYTES_MAX = 16 << 10
 RESIZES_MAX = 100
 """A large container is followed through this many changes of length. Sending a list that grows with each call would
 take quadratic time."""
-_UNBOUND = object()
-_WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType, object))
+_WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
+_IMMUTABLE_TYPE = 1 << 8
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 
 
@@ -50,14 +52,10 @@ class Leaf:
     def __init__(self, value: Any, resizes: int) -> None:
         self.value = value
         self.resizes = resizes
-        self.part: Any = None
-        """The value's pickle, if that is large (`versions.py`)."""
         self._kind = _container_type(value)
         self._size = self._kind.__len__(value) if self._kind else 0
         self.sample = self._sample()
         self._contents = _contents(value)
-        self.is_opaque = self._contents is None and self._kind is None and type(value) not in (str, bytes)
-        """Whether a change inside the value would go unseen."""
         self.may_change = self._contents is not None or self._kind not in (None, tuple, frozenset)
 
     def _sample(self) -> list[Any]:
@@ -101,28 +99,55 @@ def _contents(value: Any) -> Any:
     return value.shape, value.flat[:: value.size // ITEMS_MAX | 1].tobytes()  # An odd step meets more columns.
 
 
-class Watch:
-    """What some code reads, as it was when the code was pickled. `earlier` is the watch that this one replaces."""
+class Variable:
+    """A global, closure variable, attribute or item, with the value that it had (`places.py`). `names` are its own name
+    and those of the variables around it."""
 
-    def __init__(self, code: Any, earlier: Watch | None = None) -> None:
-        self._bindings: list[tuple[Mapping[Any, Any], Any, object]] = []
+    def __init__(self, holder: Any, key: Any, names: tuple[Any, ...]) -> None:
+        self.holder = holder
+        self.key = key
+        self.names = names
+        self.space = space_of(holder, key)
+        self.value = self.space.get(key, UNBOUND)
+        self.checks: list[Callable[[], bool]] = []
+        """For the contents of the value that are not variables themselves."""
+        self.inner: list[int] = []
+        """The ids of the dicts and instances in the value whose contents are variables."""
+        self.seen: set[int] = set()
+        self.room: list[int] = [ITEMS_MAX]
+        """How many more items may be watched. The variables inside a value share it."""
+
+    def is_current(self) -> bool:
+        return self.space.get(self.key, UNBOUND) is self.value and all(check() for check in self.checks)
+
+
+class Watch:
+    """What some code reads, as it was when the code was pickled. `earlier` is the watch that this one replaces, and
+    `more_code` is what `add_pickled` has found before."""
+
+    def __init__(self, code: Any, earlier: Watch | None = None, more_code: Iterable[Any] = ()) -> None:
+        self.variables: dict[tuple[int, Any], Variable] = {}
+        """By the id of the holder, and the key."""
+        self.holders: dict[int, Any] = {}
+        self.shapes: dict[int, list[Any]] = {}
+        """The keys of the holders that are watched whole."""
+        self.sent: Any = None
+        """What the workers have (`versions.py`). It ends with the watch."""
+        self.root = Variable({"": code}, "", ())
+        self._bindings: list[tuple[Any, Any, object]] = []
         self._checks: list[Callable[[], bool]] = []
         self.leaves: dict[int, Leaf] = {}
-        """By the id of their values."""
-        self._assigned: set[str] = set()
-        """The names of the globals and attributes to which the code assigns."""
-        self._former_leaves = earlier.leaves if earlier is not None else {}
-        self._seen: dict[Any, Any] = {}
-        self._variables = deque([("", code)])
-        while self._variables:
-            self._walk(*self._variables.popleft())
+        self._functions: list[FunctionType] = []
+        self._ahead: deque[tuple[Variable, Any]] = deque()
+        self._former_leaves = earlier.leaves if earlier else {}
+        self._walk(self.root)
+        self._add_code(more_code)
         self._former_leaves = {}
-        self._seen = {}
 
     def is_current(self) -> bool:
         """A hot path."""
         for space, name, value in self._bindings:
-            if space.get(name, _UNBOUND) is not value:
+            if space.get(name, UNBOUND) is not value:
                 return False
         for check in self._checks:
             if not check():
@@ -134,116 +159,156 @@ class Watch:
 
     def expire(self) -> None:
         """Makes the next call pickle the code again, and frees the values."""
-        self._checks = [lambda: False]
-        self._bindings = []
-        self.leaves = {}
+        vars(self).update(vars(Watch(None)), _checks=[lambda: False])
 
-    def ignore_caches(self) -> bool:
-        """Stops following the variables that were None and that the code itself assigns, as a lazy cache does. Returns
-        whether nothing else has changed."""
-        self._bindings = [each for each in self._bindings if each[2] is not None or each[1] not in self._assigned]
-        return self.is_current()
+    def is_cache(self, variable: Variable) -> bool:
+        """Whether the code itself assigns or changes the variable."""
+        return any(name in variable.names for each in self._functions for name in names_changed_by(each))
+
+    def differs_only_in_caches(self, earlier: Watch) -> bool:
+        """If so, this watch can take the place of the other, although the code could not be pickled."""
+        self._add_code(earlier._functions)
+        old = earlier.variables
+        changed = [each for key, each in self.variables.items() if key not in old or not old[key].is_current()]
+        return bool(old) and all(map(self.is_cache, changed))
 
     # --- the walk -----------------------------------------------------------------------------------------------------
 
-    def _walk(self, name: str, root: Any) -> None:
+    def add_pickled(self, memo: dict[int, tuple[int, Any]]) -> list[Any]:
+        """Also watches the code in a pickler's memo. Returns what the walk has missed, as in an object of a library."""
+        code = sorted(entry for entry in memo.values() if issubclass(type(entry[1]), FunctionType | type))
+        unknown = [each for _, each in code if id(each) not in self.holders]
+        self._add_code(unknown)
+        return [each for each in unknown if id(each) in self.holders]
+
+    def add_attributes(self, holder: Any, names: list[str]) -> None:
+        """Also watches these attributes, which may have been deleted."""
+        for name in names:
+            if (id(holder), name) not in self.variables:
+                self._add_variable(holder, name)
+        self._add_code(())
+
+    def _add_code(self, values: Iterable[Any]) -> None:
+        self._add_code_of(values)
+        while self._ahead:
+            variable, step = self._ahead.popleft()
+            if step is None or not self._add_part(variable, *step):
+                self._walk(variable)
+
+    def _add_variable(self, holder: Any, key: Any, outer: Variable | None = None, step: Any = None) -> None:
+        variable = self.variables.get((id(holder), key))
+        if variable is None:
+            variable = self.variables[id(holder), key] = Variable(holder, key, (*(outer.names if outer else ()), key))
+            self.holders[id(holder)] = holder
+            self._bindings.append((variable.space, key, variable.value))
+            if outer is not None:
+                variable.room = outer.room
+        self._ahead.append((variable, step))
+
+    def _add_check(self, variable: Variable, check: Callable[[], bool]) -> None:
+        variable.checks.append(check)
+        self._checks.append(check)
+
+    def _add_part(self, variable: Variable, is_item: bool, key: Any) -> bool:
+        """Watches only the item or attribute that some code names. False if that is not enough."""
+        value = variable.value
+        if is_item:
+            is_enough = type(value) is dict
+        else:  # A method or property may read any attribute.
+            is_enough = is_plain_record(type(value)) and key in keys_of(value) and not _has_code(type(value), key)
+        if is_enough:
+            variable.inner.append(id(value))
+            self._add_code_of([value])
+            self._add_variable(value, key, variable)
+        return is_enough
+
+    def _walk(self, variable: Variable) -> None:
         """Watches the inside of one variable, breadth first."""
-        room = ITEMS_MAX
-        ahead = [root]
+        ahead = [variable.value]
         for value in ahead:
             kind = type(value)
-            if kind in _WITHOUT_PARTS or id(value) in self._seen or (kind is str and len(value) < BUFFER_BYTES_MAX):
+            if kind in _WITHOUT_PARTS or kind is str or value is UNBOUND or id(value) in variable.seen:
                 continue
-            self._seen[id(value)] = value
-            if kind is FunctionType:
-                self._add_function(value)
-            elif issubclass(kind, type):
-                self._add_class(value)
-            elif (wrapped := _wrapped_by(value)) is not None:
+            variable.seen.add(id(value))
+            self._add_code_of([value])
+            if kind is FunctionType or issubclass(kind, type | Enum):
+                continue
+            if (wrapped := _wrapped_by(value)) is not None:
                 ahead += wrapped
-            elif room > 0:
-                inner = self._add_object(name, value, room)
-                room -= len(inner)
-                ahead += inner
-            else:
-                self._add_code_of([value])
+            elif variable.room[0] > 0 or id(value) in self.shapes:
+                ahead += self._add_object(variable, value)
 
     def _add_code_of(self, values: Iterable[Any]) -> None:
         for value in values:
-            self._variables.append(("", value if issubclass(type(value), FunctionType | type) else type(value)))
-
-    def _add_variable(self, space: Mapping[str, Any], name: str, key: Any) -> None:
-        if key not in self._seen:
-            value = self._seen[key] = space.get(name, _UNBOUND)
-            self._bindings.append((space, name, value))
-            self._variables.append((name, value))
+            code = value if issubclass(type(value), FunctionType | type) else type(value)
+            if id(code) not in self.holders and _may_be_of_script(code) and is_sent_by_value(code):
+                self.holders[id(code)] = code
+                if type(code) is FunctionType:
+                    self._add_function(code)
+                else:
+                    self._add_class(code)
 
     def _add_function(self, function: FunctionType) -> None:
-        if not is_sent_by_value(function):
-            return
         scope = function.__globals__
+        cells = range(len(function.__closure__ or ()))
         if str(scope.get("__name__")).startswith("ftray."):  # Its own variables are no part of the program.
-            self._add_code_of(map(_value_in, function.__closure__ or ()))
+            self._add_code_of(space_of(function, each).get(each, None) for each in cells)
             return
-        self._assigned.update(names_assigned_by(function))
-        for name in globals_read_by(function):
-            self._add_variable(scope, name, (id(scope), name))
-        for name in list(vars(function)):
-            self._add_variable(vars(function), name, (id(function), name))
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
-            self._add_variable(_Cell(cell), name, id(cell))  # type: ignore[arg-type]
-        for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
-            self._variables.append((f"a default of {function.__name__}", default))
+        self._functions.append(function)
+        self.holders[id(scope)] = scope
+        for name, step in uses_of_globals(function):
+            self._add_variable(scope, name, step=step)
+        self.shapes[id(function)] = list(vars(function))
+        for name in self.shapes[id(function)]:
+            self._add_variable(function, name)
+        for index in cells:
+            self._add_variable(function, index)
+            self.variables[id(function), index].names = (function.__code__.co_freevars[index],)
+        defaults = {"__defaults__": function.__defaults__, "__kwdefaults__": (function.__kwdefaults__ or {}).values()}
+        for name, values in defaults.items():
+            if any(type(each) not in _WITHOUT_PARTS and type(each) is not str for each in values or ()):
+                self._add_variable(function, name)
 
     def _add_class(self, cls: type) -> None:
-        if not is_sent_by_value(cls):
-            return
         space = vars(cls)
         size = len(space)
-        names = _own_names(space)
+        names = self.shapes[id(cls)] = _own_names(space)
         for name in names:
-            self._add_variable(space, name, (id(cls), name))
+            self._add_variable(cls, name)
         self._checks.append(lambda: len(space) == size or _own_names(space) == names)
         self._add_code_of((*cls.__bases__, type(cls)))
 
-    def _add_object(self, name: str, value: Any, room: int) -> list[Any]:
-        """Watches a container or an instance, and returns the values in it."""
+    def _add_object(self, variable: Variable, value: Any) -> list[Any]:
+        """Watches a container or an instance, and returns the values in it that are not variables."""
         kind = type(value)
-        self._add_code_of([kind])
         base = _container_type(value)
-        if base is None and _is_record(kind):
-            return [] if issubclass(kind, Enum) else self._add_attributes(value)
-        if base is None or base.__len__(value) > room or (base is dict and kind.get is not dict.get):
-            self._add_leaf(name, value)
+        is_large = base is not None and base.__len__(value) > variable.room[0] and id(value) not in self.shapes
+        if is_large or (base is None and kind is not object and not _is_record(kind)):
+            self._add_leaf(variable, value)
             return []
-        if base is dict:
-            return self._add_items(value)
-        items = list(_items(base, value))
+        if is_plain_record(kind) or (kind is dict and all(type(key) in (str, int) for key in list(value))):
+            self._add_holder(variable, value)
+            return []
+        items = _contents_of(value)
+        variable.room[0] -= len(items) // 2 if base in (dict, None) else len(items)
         if base is not tuple and base is not frozenset:
-            self._checks.append(functools.partial(_has_items, base, value, items))
+            self._add_check(variable, functools.partial(_has_contents, value, items))
         return items
 
-    def _add_items(self, space: dict[Any, Any]) -> list[Any]:
-        items = list(dict.items(space))
-        keys = list(space)
-        self._bindings += [(space, key, item) for key, item in items]
-        self._checks.append(lambda: list(space) == keys)
-        return [item for _, item in items]
+    def _add_holder(self, variable: Variable, value: Any) -> None:
+        variable.inner.append(id(value))
+        if id(value) not in self.shapes:
+            self.holders[id(value)] = value
+            keys = self.shapes[id(value)] = keys_of(value)
+            variable.room[0] -= len(keys)
+            space = value if type(value) is dict else getattr(value, "__dict__", {})
+            present = list(space)
+            self._checks.append(lambda: list(space) == present)
+            for key in keys:
+                self._add_variable(value, key, variable)
 
-    def _add_attributes(self, value: Any) -> list[Any]:
-        found = []
-        with suppress(AttributeError):
-            found = self._add_items(object.__getattribute__(value, "__dict__"))
-        for base in type(value).__mro__:
-            for name, member in list(vars(base).items()):
-                if type(member) is MemberDescriptorType and not _is_special(name):
-                    slot = _Slot(member, value)
-                    found.append(slot.get(name, _UNBOUND))
-                    self._bindings.append((slot, name, found[-1]))  # type: ignore[arg-type]
-        return found
-
-    def _add_leaf(self, name: str, value: Any) -> None:
-        leaf = self._former_leaves.get(id(value))
+    def _add_leaf(self, variable: Variable, value: Any) -> None:
+        leaf = self.leaves.get(id(value)) or self._former_leaves.get(id(value))
         if leaf is None or not leaf.is_same():
             leaf = Leaf(value, 0 if leaf is None else leaf.resizes + leaf.is_resized())
             if leaf.resizes == RESIZES_MAX:
@@ -251,63 +316,73 @@ class Watch:
                     "remote code uses %s, a large %s whose length has changed %d times between calls. Later calls do "
                     "not see further changes inside it, which would send it again each time: pass what a call needs "
                     "as an argument",
-                    name,
+                    ".".join(map(str, variable.names)),
                     type(value).__name__,
                     RESIZES_MAX,
                 )
         self.leaves[id(value)] = leaf
         if leaf.may_change:
-            self._checks.append(leaf.is_same)
+            self._add_check(variable, leaf.is_same)
         self._add_code_of(leaf.sample)
 
 
-class _Cell:
-    """A closure variable, read like a global."""
-
-    __slots__ = ("_cell",)
-
-    def __init__(self, cell: CellType) -> None:
-        self._cell = cell
-
-    def get(self, name: str, default: object) -> Any:
-        try:
-            return self._cell.cell_contents
-        except ValueError:
-            return default
-
-
-def _value_in(cell: CellType) -> Any:
-    return _Cell(cell).get("", None)
+def keys_of(holder: Any) -> list[Any]:
+    """The keys of a dict, or the names of an instance's attributes and slots."""
+    if type(holder) is dict:
+        return list(holder)
+    names = []
+    with suppress(AttributeError):
+        names = list(object.__getattribute__(holder, "__dict__"))
+    for base in type(holder).__mro__:
+        if "__slots__" in vars(base):
+            members = list(vars(base).items())
+            names += [name for name, each in members if type(each) is MemberDescriptorType and not _is_special(name)]
+    return names
 
 
-class _Slot:
-    """An attribute in `__slots__`, read like a global."""
-
-    __slots__ = ("_instance", "_member")
-
-    def __init__(self, member: MemberDescriptorType, instance: object) -> None:
-        self._member = member
-        self._instance = instance
-
-    def get(self, name: str, default: object) -> Any:
-        try:
-            return self._member.__get__(self._instance)
-        except AttributeError:
-            return default
+def _contents_of(value: Any) -> list[Any]:
+    """The items of a container, or the attributes of an instance. Keys are among them."""
+    base = _container_type(value)
+    if base is None:
+        keys = keys_of(value)
+        return [*keys, *(space_of(value, key).get(key, UNBOUND) for key in keys)]
+    if base is dict:
+        return [*(OrderedDict if issubclass(type(value), OrderedDict) else dict).__iter__(value), *dict.values(value)]
+    return list(base.__iter__(value))
 
 
-def _has_items(kind: Any, container: Any, items: list[Any]) -> bool:
+def _has_contents(value: Any, items: list[Any]) -> bool:
     try:
-        return kind.__len__(container) == len(items) and all(map(is_, kind.__iter__(container), items))
+        present = value if type(value) is list else _contents_of(value)
+        return len(present) == len(items) and all(map(is_, present, items))
     except RuntimeError:  # Another thread is changing it.
         return False
+
+
+def _has_code(kind: type, name: str) -> bool:
+    found = [type(vars(base)[name]) for base in kind.__mro__ if name in vars(base)]
+    return any(hasattr(each, "__get__") and each is not MemberDescriptorType for each in found)
+
+
+def _may_be_of_script(code: Any) -> bool:
+    """False for a type that is written in C."""
+    return type(code) is FunctionType or not code.__flags__ & _IMMUTABLE_TYPE
+
+
+def is_plain_record(kind: Any) -> bool:
+    """Whether the pickle of an instance consists of its attributes, so that they can be sent one by one."""
+    if kind is SimpleNamespace or kind is object:
+        return True
+    hooks = "__reduce_ex__", "__reduce__", "__getstate__", "__getattribute__", "__new__"
+    is_plain = all(getattr(kind, name) is getattr(object, name) for name in hooks) and not hasattr(kind, "__setstate__")
+    return is_plain and _is_record(kind) and kind not in registered and kind not in copyreg.dispatch_table
 
 
 def _is_special(name: str) -> bool:
     return name.startswith("_") and name.endswith("_")
 
 
-def _own_names(space: Mapping[str, Any]) -> list[str]:
+def _own_names(space: Any) -> list[str]:
     """A class's attributes, without those that Python and libraries keep there, and may add at any time."""
     return [name for name, value in list(space.items()) if not _is_special(name) or _is_method(value)]
 
@@ -360,13 +435,11 @@ def begin_cell() -> None:
         watch.expire()
 
 
-def watch_of(code: Any, config: Config, earlier: Watch | None = None) -> Watch | None:
-    """Starts to watch a function or class. None if it reads nothing that can change, or the setting is off."""
+def watch_of(code: Any, config: Config, earlier: Watch | None = None, more_code: Iterable[Any] = ()) -> Watch | None:
+    """Starts to watch a function or class. None if the setting is off."""
     if not config.follow_redefinitions:
         return None
-    watch = Watch(code, earlier)
-    if watch.is_empty():
-        return None
+    watch = Watch(code, earlier, more_code)
     if _notebook.watches is not None:
         _notebook.watches.add(watch)
     return watch

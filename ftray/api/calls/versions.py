@@ -1,124 +1,208 @@
-"""Sends a remote function again after something that it reads has changed (`redefinitions.py`).
+"""Sends the variables of a remote function that have changed since its export (`redefinitions.py`).
 
-Role: shell. The first version of a function is exported to the GCS. A later one is *attached* to each of its calls, as
-hidden keyword arguments of one exported `Carrier`. So a loop that changes a global before each call stores nothing in
-the GCS, and keeps one estimate of the run time. Retries, lineage and reference counting treat the version like any
-argument. Each large value in it is a *part*: an object of its own, which later versions share.
+Role: shell. A function is exported once. The values of the variables that have changed between two calls make a
+*piece*: a pickle that refers to the holders in earlier pieces, of which the export is the first. Each call carries the
+pieces that still count in a hidden keyword argument, so retries, lineage and reference counting need nothing new. The
+worker assigns the values in its one copy of the function (`worker/execution/variables.py`).
 
-A small version that serves many calls is exported too, so that these cost what the first version's did. Checkpoints and
-durable actors name a call by its exported code, so they export every version.
+Checkpoints and durable actors name a call by its exported code, so they export the whole function after each change.
 
-Rejected: setting the changed globals in the loaded function (what it has cached would then depend on the worker).
+Rejected: loading a new copy of the function after a change (that resets what tasks keep in its other variables).
 """
 
 from __future__ import annotations
 
-import operator
 import pickle
-from contextlib import nullcontext, suppress
-from functools import cached_property
+from collections.abc import Callable, Iterable
+from functools import cache
 from io import BytesIO
+from types import FunctionType
 from typing import Any
 
-from ftray.api.calls.arguments import serialize_code
-from ftray.api.calls.redefinitions import Leaf, Watch, watch_of
+from ftray.api.calls.arguments import serialize_code, serialize_watched
+from ftray.api.calls.redefinitions import Variable, Watch, is_plain_record, keys_of, watch_of
 from ftray.api.objects import put
+from ftray.exceptions import SerializationError
 from ftray.ids import content_hash
-from ftray.serialization.codec import deserialize, serialize_function
+from ftray.serialization.codec import attempt, serialize_function
 from ftray.serialization.pickler import ValuePickler
+from ftray.serialization.places import UNBOUND
 from ftray.tasks.records import FunctionInfo
-from ftray.worker.core import Core, get_core
-from ftray.worker.execution.class_views import noting_classes
-from ftray.worker.execution.functions import LoadedVersion
+from ftray.worker.core import Core
+from ftray.worker.execution.variables import with_holders
 from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.interrupts import interruptible
 
-ATTACHED_BYTES_MAX = 1 << 20
-"""A version is exported once its calls have carried this much of it."""
-HEADER = "ftray: version"
-"""The keyword of a version's id, its references and the ids of its parts. Each pickle has its id as its keyword."""
-
-
-# --- in the caller ----------------------------------------------------------------------------------------------------
+PIECE_BYTES_MAX = 4 << 10
+"""A larger piece is an object of its own, which a worker fetches once."""
+PIECES_MAX = 32
+"""Beyond this, all changed variables are pickled again as one piece."""
 
 
-class _Part:
-    """The pickle of a large value."""
-
-    def __init__(self, data: bytes) -> None:
-        self.id = content_hash(data).hex()
-        self._data: bytes | ObjectRef[Any] = data
-
-    def stored(self) -> ObjectRef[Any]:
-        if isinstance(data := self._data, bytes):
-            data = self._data = put(memoryview(data))
-        return data
-
-
-class _SplittingPickler(ValuePickler):
-    """Leaves out the references and the values that have parts, and collects both. `known` is by the values' ids."""
-
-    def __init__(self, known: dict[int, _Part]) -> None:
-        self._known = known
-        self.parts: dict[str, _Part] = {}
+class _Piece:
+    def __init__(self) -> None:
+        self.id = b""
+        """Empty for the export."""
+        self.number = 0
+        """Later pieces have higher ones."""
+        self.data: Any = None
         self.refs: list[ObjectRef[Any]] = []
+        self.needs: set[_Piece] = set()
+        """The earlier pieces that it refers to, directly or not."""
+        self.holders: dict[int, tuple[int, Any, list[Any]]] = {}
+        """By id: the index, the holder, and its keys."""
+        self.hidden_code: list[Any] = []
+        """The functions and classes that only the pickler has found, as in an object of a library."""
+
+
+class _Later:
+    """Is pickled as the reduction that a function returns when its turn comes."""
+
+    def __init__(self, reduce: Callable[[], Any]) -> None:
+        self._reduce = reduce
+
+    def __reduce__(self) -> Any:
+        return self._reduce()
+
+
+class _ListingPickler(ValuePickler):
+    """Appends the holders that the pickle contains, and makes the watch follow all code in it."""
+
+    def __init__(self, watch: Watch) -> None:
+        self.piece = _Piece()
         self.file = BytesIO()
+        self._watch = watch
         super().__init__(self.file)
 
+    def dump(self, value: Any) -> None:
+        super().dump(_Later(lambda: (with_holders, (value, _Later(self._list_holders)))))
+
+    def _list_holders(self) -> Any:
+        watch, piece = self._watch, self.piece
+        memo = self.memo.copy()
+        piece.hidden_code = watch.add_pickled(memo)
+        # An instance that is compared by identity may become the value of a variable later.
+        is_listed: Any = cache(lambda kind: kind.__eq__ is object.__eq__ and is_plain_record(kind))
+        instances = sorted(entry for entry in memo.values() if is_listed(type(entry[1])))
+        holders = {} if watch.is_empty() else watch.holders | {id(each): each for _, each in instances}
+        copies: list[Any] = []
+        for key, holder in holders.items():
+            if id(copy := self.globals_ref.get(key, holder)) in memo:
+                is_data = copy is holder and not issubclass(type(holder), FunctionType | type)
+                piece.holders[key] = len(copies), holder, keys_of(holder) if is_data else watch.shapes.get(key, [])
+                copies.append(copy)
+        return list, (copies,)
+
+
+class _ChangePickler(_ListingPickler):
+    """Leaves out the references, and the holders that are `shared` with earlier pieces."""
+
+    def __init__(self, watch: Watch, shared: dict[int, _Piece], values: list[Any]) -> None:
+        super().__init__(watch)
+        self._shared = shared
+        self._values = values
+
+    def dump(self, value: Any) -> None:
+        """`value` is the function, which only serves to explain an error."""
+        super().dump(self._values)
+
     def persistent_id(self, value: Any) -> Any:
+        if (earlier := self._shared.get(id(value))) is not None:
+            self.piece.needs |= earlier.needs | {earlier}
+            return earlier.id, earlier.holders[id(value)][0]
         if type(value) is ObjectRef:
-            self.refs.append(value)
-            return len(self.refs) - 1, value._id  # The id makes the version's hash depend on the reference.
-        if (part := self._known.get(id(value))) is not None:
-            self.parts[part.id] = part
-            return part.id
-        return None
+            self.piece.refs.append(value)
+            return None, len(self.piece.refs) - 1
+        return () if value is UNBOUND else None
+
+    def reducer_override(self, obj: Any) -> Any:
+        parts = super().reducer_override(obj)
+        if type(obj) is FunctionType and parts is not NotImplemented and id(scope := obj.__globals__) in self._shared:
+            make, (code, _, *others), (attributes, slots), *rest = parts
+            used = slots["__globals__"].items()
+            slots["__globals__"] = {name: each for name, each in used if (id(scope), name) not in self._watch.variables}
+            return make, (code, scope, *others), (attributes, slots), *rest
+        return parts
 
 
-def _part_of(leaf: Leaf, inline_bytes_max: int) -> _Part | None:
-    """None if the value is small, or if it needs the rest of the pickle: code shares its globals with the function."""
-    if leaf.part is None or leaf.is_opaque:
-        earlier, leaf.part = leaf.part, None
-        pickler = _SplittingPickler({})
-        with suppress(Exception):  # Pickling the whole function explains the error, if the value is a part of that.
-            pickler.dump(leaf.value)
-            if pickler.file.tell() > inline_bytes_max and not (pickler.has_code or pickler.refs):
-                part = _Part(pickler.file.getvalue())
-                leaf.part = earlier if earlier is not None and earlier.id == part.id else part
-    found: _Part | None = leaf.part
-    return found
+class _Sent:
+    """What the workers get for one state of a function's variables."""
 
+    def __init__(self, watch: Watch, export: _Piece, assigned: dict[Any, Any], id: bytes) -> None:
+        self.variables = watch.variables
+        self.root = watch.root
+        self.export = export
+        self.assigned: dict[Any, tuple[_Piece, _Piece, int]] = assigned
+        """By variable: the piece of its holder, the piece of its value, and the index there."""
+        self.id = id
+        used = {each for entry in assigned.values() for each in entry[:2]}
+        self.pieces = sorted(used.union([export], *[each.needs for each in used]), key=lambda each: each.number)
 
-class Version:
-    """A function that is pickled for attaching. Raises SerializationError."""
-
-    def __init__(self, function: Any, watch: Watch | None, inline_bytes_max: int) -> None:
-        leaves = {} if watch is None else watch.leaves
-        known = {key: part for key, leaf in leaves.items() if (part := _part_of(leaf, inline_bytes_max))}
-        pickler = _SplittingPickler(known)
-        self.data, self.id = serialize_function(function, (pickler.file, pickler))
-        self._refs = pickler.refs
-        self._parts = pickler.parts
-        self._is_large = len(self.data) > inline_bytes_max
-        self._attached_bytes = 0
-
-    @cached_property
-    def _arguments(self) -> dict[str, Any]:
-        return {
-            HEADER: (self.id, self._refs, list(self._parts)),
-            self.id.hex(): _Part(self.data).stored() if self._is_large else self.data,
-            **{name: part.stored() for name, part in self._parts.items()},
+    def argument(self) -> Any:
+        """What each call must carry. None if nothing has changed."""
+        if not self.assigned:
+            return None
+        pieces = self.pieces[1:]
+        table = {
+            (home.id, home.holders[holder_id][0], key): (piece.id, index)
+            for (holder_id, key), (home, piece, index) in self.assigned.items()
         }
+        plan = pickle.dumps(([each.id for each in pieces], table))
+        return plan, *[(each.data, *each.refs) for each in pieces]
 
-    def attach(self, kwargs: dict[str, Any]) -> dict[str, Any]:
-        self._attached_bytes += len(self.data)
-        return kwargs | self._arguments
+    def followed(self, function: Any, watch: Watch) -> _Sent:
+        """The state that `watch` has found. Raises SerializationError."""
+        pieces = self.pieces if len(self.pieces) <= PIECES_MAX else [self.export]
+        homes = _homes(watch, pieces)
+        shared = {}
+        for key, home in homes.items():
+            _, holder, keys = home.holders[key]
+            if type(holder) is not dict and key in watch.shapes:
+                watch.add_attributes(holder, keys)
+            if type(holder) is not dict or watch.shapes.get(key, keys) == keys:  # Only a new copy has the right order.
+                shared[key] = home
+        try:
+            return self._with(function, watch, shared, self._changed(watch, shared, pieces))
+        except SerializationError:  # The items of a holder are now sent one by one, without the caches among them.
+            shared |= {key: homes[key] for key in homes.keys() - shared.keys() if attempt(watch.holders[key])[0]}
+            changed = self._changed(watch, shared, pieces)
+            wanted = [each for each in changed if not (attempt(each.value)[0] and watch.is_cache(each))]
+            return self._with(function, watch, shared, wanted)
 
-    @property
-    def is_worth_exporting(self) -> bool:
-        """An export would pin the references until the process exits, and would store the large values again."""
-        return self._attached_bytes > ATTACHED_BYTES_MAX and not (self._refs or self._parts or self._is_large)
+    def _changed(self, watch: Watch, shared: dict[int, _Piece], pieces: list[_Piece]) -> list[Variable]:
+        homes = _homes(watch, self.pieces)
+        return [
+            each
+            for key, each in watch.variables.items()
+            if key[0] in shared
+            and (
+                key not in self.variables
+                or not self.variables[key].is_current()
+                or homes[key[0]] is not shared[key[0]]
+                or any(inner not in shared for inner in each.inner)
+                or (key in self.assigned and self.assigned[key][1] not in pieces)
+            )
+        ]
+
+    def _with(self, function: Any, watch: Watch, shared: dict[int, _Piece], changed: Iterable[Variable]) -> _Sent:
+        kept = self.assigned.items()
+        assigned = {key: each for key, each in kept if key in watch.variables and shared.get(key[0]) is each[0]}
+        values = {(id(each.holder), each.key): each.value for each in changed}
+        if not values:
+            return _Sent(watch, self.export, assigned, self.id)
+        pickler = _ChangePickler(watch, shared, list(values.values()))
+        data, _ = serialize_function(function, (pickler.file, pickler))
+        piece = pickler.piece
+        piece.id = content_hash(b"".join((self.id, data, *[each._id for each in piece.refs])))
+        piece.number = self.pieces[-1].number + 1
+        piece.data = data if len(data) <= PIECE_BYTES_MAX else put(memoryview(data))
+        assigned |= {key: (shared[key[0]], piece, index) for index, key in enumerate(values)}
+        return _Sent(watch, self.export, assigned, piece.id)
+
+
+def _homes(watch: Watch, pieces: list[_Piece]) -> dict[int, _Piece]:
+    """The latest piece that has a copy of each holder."""
+    return {key: each for each in pieces for key in watch.holders.keys() & each.holders.keys()}
 
 
 class Snapshot:
@@ -127,16 +211,16 @@ class Snapshot:
     def __init__(self, core: Core, function: Any, earlier: Snapshot | None) -> None:
         core.functions.note_use(function)
         self._function = function
-        self.watch: Watch | None = watch_of(function, core.runtime.config, earlier.watch if earlier else None)
-        self.version: Version | None = None
-        """What each call must attach."""
+        watch = earlier.watch if earlier else None
+        self._sent: _Sent | None = watch.sent if watch else None
+        hidden_code = [code for each in self._sent.pieces for code in each.hidden_code] if self._sent else []
+        self.watch: Watch | None = watch_of(function, core.runtime.config, watch, hidden_code)
+        self.changes: Any = None
+        """The hidden argument of each call."""
         self.of_checkpoints: dict[Any, Any] = {}
         self._infos: dict[Any, FunctionInfo] = {}
         self.exported: dict[Any, FunctionInfo] = dict(earlier.exported) if earlier else {}
         """The latest export of each variant, also by earlier snapshots."""
-        self.exported_id: bytes = earlier.exported_id if earlier else b""
-        """The id that the exported function has as a `Version`."""
-        self._earlier_version: Version | None = earlier.version if earlier else None
 
     def is_current(self) -> bool:
         return self.watch is None or self.watch.is_current()
@@ -145,102 +229,31 @@ class Snapshot:
         """What the calls name as their function. In a job with checkpoints, `runner` is exported in place of the
         function, once for each `variant`. Raises SerializationError or ValueError."""
         if variant not in self._infos:
-            if runner is not None or core.runtime.outbox is not None:
-                info = self._export(core, variant, runner or self._function)
-                if core.runtime.outbox is not None:
-                    core.runtime.outbox.on_exported(info.function_id, self._function, runner is not None)
-            elif None in self.exported:
-                info = self._attach(core)
+            watch, outbox, name = self.watch, core.runtime.outbox, self._function.__name__
+            sent, self._sent = self._sent, None
+            if watch is None or runner is not None or outbox is not None:
+                info = self._export(core, variant, *serialize_watched(core, runner or self._function, name, watch))
+                if outbox is not None:
+                    outbox.on_exported(info.function_id, self._function, runner is not None)
+            elif sent is not None and sent.root.is_current():
+                watch.sent = sent.followed(self._function, watch)
+                info, self.changes = self.exported[None], watch.sent.argument()
             else:
-                info = self._export_function(core)
+                pickler = _ListingPickler(watch)
+                info = self._export(core, None, *serialize_code(core, self._function, name, (pickler.file, pickler)))
+                watch.sent = _Sent(watch, pickler.piece, {}, info.function_id)
+                if watch.is_empty():
+                    self.watch = None
             self._infos[variant] = info
-        if (version := self.version) is not None and version.is_worth_exporting:
-            info = FunctionInfo(version.id, self._function.__name__)
-            self._publish(core, None, info, version.data, self.exported[Carrier])
-            self._infos[None], self.exported_id, self.version = info, version.id, None
         return self._infos[variant]
 
-    def _export_function(self, core: Core) -> FunctionInfo:
-        info = self._export(core, None, self._function)
-        self.exported_id = info.function_id
-        if self.watch is not None and self.watch.leaves:
-            self.exported_id = Version(self._function, self.watch, core.runtime.config.inline_bytes_max).id
-            for leaf in self.watch.leaves.values():
-                leaf.part = None  # Most functions never change, and would only keep a copy.
-        return info
-
-    def _attach(self, core: Core) -> FunctionInfo:
-        version = Version(self._function, self.watch, core.runtime.config.inline_bytes_max)
-        earlier, self._earlier_version = self._earlier_version, None
-        exported = self.exported[None]
-        if version.id == self.exported_id:
-            return exported
-        self.version = earlier if earlier is not None and earlier.id == version.id else version
-        if Carrier not in self.exported:
-            self._export(core, Carrier, Carrier(self._function.__name__, exported.function_id))
-        return self.exported[Carrier]
-
-    def _export(self, core: Core, variant: Any, code: Any) -> FunctionInfo:
-        info, data = serialize_code(core, code, self._function.__name__)
+    def _export(self, core: Core, variant: Any, info: FunctionInfo, data: bytes) -> FunctionInfo:
         before = self.exported.get(variant) or self.exported.get(None)
         if before is not None and before.function_id == info.function_id:
             return before
-        self._publish(core, variant, info, data, before)
-        return info
-
-    def _publish(self, core: Core, variant: Any, info: FunctionInfo, data: bytes, before: FunctionInfo | None) -> None:
         core.functions.export(info, data, droppable=True)
         info.first_site = call_site()
         if before is not None:
             info.take_estimates(before)
         self.exported[variant] = info
-
-
-# --- in the worker ----------------------------------------------------------------------------------------------------
-
-
-class _JoiningUnpickler(pickle.Unpickler):
-    def __init__(self, data: Any, refs: list[ObjectRef[Any]], parts: dict[str, Any]) -> None:
-        super().__init__(BytesIO(data))
-        self._refs = refs
-        self._parts = parts
-
-    def persistent_load(self, name: Any) -> Any:
-        return self._parts[name] if isinstance(name, str) else self._refs[name[0]]
-
-
-class Carrier:
-    """Runs the version of a function that each call attaches, and keeps the latest one loaded. `first_id` gives each
-    function a carrier of its own."""
-
-    _latest: LoadedVersion | None = None
-
-    def __init__(self, name: str, first_id: bytes) -> None:
-        self.__name__ = name
-        self._first_id = first_id
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        version_id, refs, part_ids = kwargs.pop(HEADER)
-        data = kwargs.pop(version_id.hex())
-        parts = {name: kwargs.pop(name) for name in part_ids}
-        loaded = self._latest
-        if loaded is None or loaded.id != version_id:
-            execution = get_core().execution
-            with nullcontext() if execution is None else execution.runner.untimed():
-                loaded = self._latest = self._load(version_id, data, refs, parts)
-            if execution is not None:
-                execution.functions.attached[version_id] = loaded
-        loaded.classes.restore()
-        return _call(loaded.function, *args, **kwargs)
-
-    def _load(self, version_id: bytes, data: Any, refs: list[ObjectRef[Any]], pickles: dict[str, Any]) -> LoadedVersion:
-        kept = {} if self._latest is None else self._latest.parts
-        parts = {name: kept[name] if name in kept else deserialize(each) for name, each in pickles.items()}
-        with noting_classes() as classes:
-            function = deserialize(data, load=lambda each: _JoiningUnpickler(each, refs, parts).load())
-        get_core().functions.versions.on_loaded(function, bytes(data))
-        return LoadedVersion(version_id, function, classes, parts)
-
-
-_call = interruptible(operator.call)
-"""Calls user code in a frame that lets a cancellation interrupt it."""
+        return info

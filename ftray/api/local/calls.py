@@ -188,6 +188,8 @@ class Call:
             context.rename(self.task.options.name)
         self.name = context.function_name
         args, kwargs = arguments(self.core, self.payload, self.task.deps)
+        if self.here.local_actor is None:
+            self.core.variables[self.task.function.function_id].restore(kwargs)
         if not self.environment:
             return function(*args, **kwargs)
         with Variables(self.environment):

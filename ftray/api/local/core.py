@@ -28,6 +28,7 @@ from ftray.ownership.references import Entry
 from ftray.wire import node_queries as q
 from ftray.worker.core import Core
 from ftray.worker.execution.finalization import release_in_order
+from ftray.worker.execution.variables import Variables, loading_piece
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -91,6 +92,7 @@ class LocalCore(Core):
         self.backlog_threads = 0
         """How many threads have taken over calls from their callers."""
         self._functions: dict[bytes, Any] = {}
+        self.variables: dict[bytes, Variables] = {}
 
     @property
     def worker_state(self) -> Place | None:
@@ -101,7 +103,9 @@ class LocalCore(Core):
         """Returns an exported function or class. Call without the lock."""
         function = self._functions.get(function_id)
         if function is None:
-            function = self._functions[function_id] = self.functions.fetch(function_id)
+            with loading_piece() as piece:
+                function = self._functions[function_id] = self.functions.fetch(function_id)
+            self.variables[function_id] = Variables(piece, lambda data: None)
         return function
 
     def stop_loop(self) -> None:
@@ -110,7 +114,11 @@ class LocalCore(Core):
             self.callbacks.finish()  # They release the actors.
         super().stop_loop()
         if self._functions:
-            release_in_order(self._functions.clear)
+            release_in_order(self._release_functions)
+
+    def _release_functions(self) -> None:
+        self._functions.clear()
+        self.variables.clear()
 
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
         """Answers a CLI query as a node would. Raises FtrayError."""

@@ -13,15 +13,12 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from weakref import WeakValueDictionary
-
-from msgspec import Struct
 
 from ftray.backoff import Backoff
 from ftray.wire.messages import PeerHello, PushTask
-from ftray.worker.execution.class_views import ClassView, noting_classes
 from ftray.worker.execution.state import Push
-from ftray.worker.rpc.function_table import CODE_BYTES_MIN, FunctionTable
+from ftray.worker.execution.variables import Variables, loading_piece
+from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
 
@@ -30,25 +27,14 @@ RECHECK_MS = Backoff(500.0, 30_000.0)
 RECHECKS_MAX = 8
 
 
-class LoadedVersion(Struct, weakref=True):
-    """A function that came attached to a task (`api/calls/versions.py`)."""
-
-    id: bytes
-    function: Any
-    classes: ClassView
-    parts: dict[str, Any]
-
-
 class FunctionCache:
     def __init__(self, runtime: Runtime, table: FunctionTable, callbacks: Callbacks) -> None:
         self._runtime = runtime
         self._table = table
         self._callbacks = callbacks
         self.loaded: dict[bytes, Any] = {}
-        self.classes: dict[bytes, ClassView] = {}
-        """For the loaded functions that use classes which were sent by value."""
-        self.attached: WeakValueDictionary[bytes, LoadedVersion] = WeakValueDictionary()
-        """A version that is exported later keeps what it has cached in its globals."""
+        self.variables: dict[bytes, Variables] = {}
+        """For the loaded functions that have any."""
         self._sizes: dict[bytes, int] = {}
         self._new_bytes = 0
         self._round = 0
@@ -62,13 +48,10 @@ class FunctionCache:
         """An exported function or class, fetched once. Unpickling runs user code, and may raise."""
         function = self.loaded.get(function_id)
         if function is None:
-            if (version := self.attached.get(function_id)) is not None:
-                function, size_bytes, classes = version.function, CODE_BYTES_MIN, version.classes
-            else:
-                with noting_classes() as classes:
-                    function, size_bytes = self._table.fetch_sized(function_id, submitter, inspect)
-            if classes.sent and self._runtime.config.follow_redefinitions:
-                self.classes[function_id] = classes
+            with loading_piece() as piece:
+                function, size_bytes = self._table.fetch_sized(function_id, submitter, inspect)
+            if piece.holders or (piece.classes and self._runtime.config.follow_redefinitions):
+                self.variables[function_id] = Variables(piece, partial(self._table.versions.on_loaded, function))
             self.loaded[function_id] = function
             self._sizes[function_id] = size_bytes
             self._new_bytes += size_bytes
@@ -78,6 +61,10 @@ class FunctionCache:
                     self._round = self._round + 1
                     self._check(self._round, 0, function_id)
         return function
+
+    def clear(self) -> None:
+        self.loaded.clear()
+        self.variables.clear()
 
     def _check(self, number: int, rechecks: int, newest: bytes = b"") -> None:
         def on_listed(exported: set[bytes]) -> None:
@@ -96,7 +83,7 @@ class FunctionCache:
         """Drops these functions. Call it without the lock, since it may run finalisers."""
         for function_id in function_ids:
             if self._sizes.pop(function_id, None) is not None:
-                self.classes.pop(function_id, None)
+                self.variables.pop(function_id, None)
                 self._names[function_id] = getattr(self.loaded.pop(function_id, None), "__name__", None)
         while len(self._names) > self._runtime.config.task_events_max:
             self._names.popitem(last=False)

@@ -142,7 +142,7 @@ class Shutdown:
         runtime = self._runtime
         state = self._state
         if state.lingers and state.actor is None and not self._forced:
-            self._owned.linger(self._replies.deferred, self._functions.loaded.clear)  # functions may keep much memory
+            self._owned.linger(self._replies.deferred, self._functions.clear)  # functions may keep much memory
         self._replies.wait_for_deferred()
         with runtime.lock:
             self._return_leases()
@@ -254,7 +254,7 @@ class Shutdown:
         if self._state.actor is not None:
             self._state.actor.release()
         self._state.actor_class = None
-        self._functions.loaded.clear()
+        self._functions.clear()
 
     def _send_last_messages(self) -> None:
         """Transfers ownership and writes all queued output, once. `EXIT_TIMEOUT_S` does not cut this short."""

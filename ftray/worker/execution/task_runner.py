@@ -49,7 +49,7 @@ class TaskRunner:
         self._runtime = runtime
         self._state = state
         self._functions = functions
-        self._classes = functions.classes
+        self._variables = functions.variables
         self._arguments = arguments
         self._results = results
         self._replies = replies
@@ -137,8 +137,9 @@ class TaskRunner:
                     args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
                 else:
                     args, kwargs = deserialize_args(payload)
-            if self._classes and (classes := self._classes.get(message.function_id)) is not None:
-                classes.restore()
+            if self._variables and (variables := self._variables.get(message.function_id)) is not None:
+                if variables.restore(kwargs) and observer is not None:
+                    observer.on_function_loaded(message.function_id, function)
             if message.timed:
                 self._clock.start(link, task_id)
             result = function() if args is None else function(*args, **kwargs)

@@ -472,3 +472,12 @@ def test_tasks_share_a_cached_value_as_in_one_worker() -> None:
     table = ftray.put({"a": 1}, cached=True)
     assert ftray.get(ftray.remote(lambda table: id(table)).remote(table)) == id(ftray.get(table))
     assert ftray.get(table) is ftray.get(table)
+
+
+def test_a_change_replaces_only_the_changed_variable() -> None:
+    calls: list[int] = []
+    task = ftray.remote(lambda: calls.append(rate) or calls)
+    seen = []
+    for rate in (1, 2, 3):  # noqa: B007
+        seen = ftray.get(task.remote())
+    assert (seen, calls) == ([1, 2, 3], [])

@@ -115,7 +115,7 @@ for number in range(300):
     infos.add(task._ftray_info)
 """)
     assert ftray.get(scope.pop("refs")) == list(range(300))
-    assert len(exports) == len(scope["infos"]) == 2
+    assert len(exports) == len(scope["infos"]) == 1
 
 
 def test_a_large_global_beside_a_changing_one_is_stored_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,39 +124,176 @@ def test_a_large_global_beside_a_changing_one_is_stored_once(monkeypatch: pytest
     scope = script("task = ftray.remote(lambda: (large[number], large.flags.writeable))", large=np.arange(100_000))
     for scope["number"] in range(5):
         assert ftray.get(scope["task"].remote()) == (scope["number"], True)
-    assert len(sizes) == 1
+    assert not sizes
     scope["large"] *= 2
     assert ftray.get(scope["task"].remote()) == (8, True)
+    scope["number"] = 3
+    assert ftray.get(scope["task"].remote()) == (6, True)
+    assert len(sizes) == 1
     scope.clear()
 
 
-CACHING = """
-model = None
-@ftray.remote
-def predict():
+PROGRAMS = {
+    "lazy cache": """
+model, loads = None, []
+def f():
     global model
     if model is None:
-        model = os.urandom(8)
-    return model, rate, len(large)
-"""
+        model = threading.Lock()
+        loads.append(1)
+    return len(loads), rate, next(counter)
+counter = iter(range(99))
+for rate in (1, 2, 1): call()
+""",
+    "generator": """
+rng = np.random.default_rng(0)
+def f(): return rng.random(), epoch
+for epoch in range(3): call()
+for _ in range(2):
+    rng = np.random.default_rng(0)
+    for epoch in range(2): call()
+""",
+    "other items": """
+state = {"done": 0, "calls": []}
+def f(): return [each.append(1) or len(each) if type(each) is list else each for each in state.values()]
+for state["done"] in range(3): call()
+state = {"done": 0, "calls": []}
+for state["done"] in range(3): call()
+""",
+    "closure and class": """
+class Job: count, calls = 0, 0
+def make():
+    calls = rate = 0
+    def f():
+        nonlocal calls
+        calls += 1
+        Job.calls += 1
+        return calls, rate, Job.count, Job.calls, hasattr(Job, "extra")
+    def advance():
+        nonlocal rate
+        rate += 1
+    return f, advance
+f, advance = make()
+for Job.count in range(3): call(); advance()
+Job.extra = 1; call()
+del Job.extra; call()
+""",
+    "redefined helper": """
+calls, a, b = [], 1, 2
+def helper(): return a
+def f(): return calls.append(1), helper()
+call()
+def helper(): return b, len(calls)
+call()
+b = 3; call()
+def helper(): return a, len(calls)
+a = 4; call()
+""",
+    "cache of both processes": """
+locks, limits = {}, {"a": 1, "b": 2}
+def lock(name):
+    if name not in locks: locks[name] = threading.Lock()
+    return locks[name]
+def f(): return lock("a").locked(), rate, list(limits)
+rate = 1; call()
+lock("b"); call()
+lock("c"); rate = 2; del limits["a"]; call()
+""",
+    "helper in an object of a library": """
+scale = np.vectorize(lambda x: x * rate)
+def f(): return scale([100]).tolist()
+for rate in (1, 2, 3): call()
+scale = np.vectorize(lambda x: x + other)
+for other in (1, 2): call()
+""",
+    "order": """
+table = collections.OrderedDict(a=1, b=2)
+plain = dict(table)
+def f(): return list(table), list(plain)
+call()
+table.move_to_end("a"); plain["a"] = plain.pop("a"); call()
+plain["b"] = plain.pop("b"); call()
+""",
+    "identity": """
+class Node: mark = 0
+nodes = [Node() for _ in range(1000)]
+index = {node: number for number, node in enumerate(nodes)}
+MISSING = object()
+def f(): return node is MISSING or (index[node], node.mark)
+for node in nodes[500:503]: node.mark = 1; call()
+node = MISSING; call()
+""",
+    "long chain": """
+class Link:
+    def __init__(self, earlier): self.earlier, self.size = earlier, 0
+def f(sizes=[]):
+    link, total = last, 0
+    while link: link, total = link.earlier, total + link.size
+    return total, len(sizes)
+last = None
+for number in range(80):
+    last = Link(last); call()
+    last.size = number; f.__defaults__[0].append(1); call()
+""",
+}
 
 
-@pytest.mark.parametrize("size", [1, 200_000])
-def test_a_lazy_cache_lasts_while_nothing_changes(size: int, monkeypatch: pytest.MonkeyPatch, exports: Any) -> None:
-    monkeypatch.setattr(versions, "ATTACHED_BYTES_MAX", 3_000)
-    scope = script(CACHING, rate=float("1.5"), large=bytes(size))
-    call = scope["predict"].remote
-    first = ftray.get(call())
-    scope["rate"] = float("1.5")
-    assert ftray.get(call()) == first
-    scope["rate"] = 2.5
-    second = ftray.get(call())
-    assert second[0] != first[0]
-    assert [ftray.get(call()) for _ in range(20)] == [second] * 20
-    assert len(exports) == (3 if size == 1 else 2)  # Only a small version is exported in the end.
-    scope["model"] = threading.Lock()  # as if the program had filled its own cache
-    assert ftray.get(call()) == second
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_has_the_results_that_it_has_in_one_process(name: str) -> None:
+    def results(call: str) -> list[Any]:
+        start = f"import collections, functools, threading\nseen = []\ntask = functools.cache(ftray.remote)\n{call}\n"
+        seen: list[Any] = script(start + PROGRAMS[name], np=np)["seen"]
+        return seen
+
+    assert results("def call(): seen.append(ftray.get(task(f).remote()))") == results("def call(): seen.append(f())")
+
+
+def test_calls_that_run_out_of_order_have_their_own_values() -> None:
+    scope = script("""
+class Config: rate = 0
+task = ftray.remote(lambda *_: (rate, Config.rate, dict(table)))
+@ftray.remote(num_cpus=0)
+class Gate:
+    def __init__(self): self.opened = __import__("asyncio").Event()
+    async def wait(self): await self.opened.wait()
+    async def open(self): self.opened.set()
+table, refs, gates = {}, [], [Gate.remote() for _ in range(3)]
+for rate, gate in enumerate(gates):
+    Config.rate = table[rate] = rate
+    refs.append(task.remote(gate.wait.remote()))
+seen = [(gates[each].open.remote(), ftray.get(refs[each]))[1] for each in (2, 0, 1)]
+""")
+    assert scope["seen"] == [(2, 2, {0: 0, 1: 1, 2: 2}), (0, 0, {0: 0}), (1, 1, {0: 0, 1: 1})]
     scope.clear()
+
+
+def test_unchanged_instances_of_the_script_are_pickled_once() -> None:
+    scope = script("""
+class Record:
+    def __getstate__(self): os.environ["PICKLES"] += "."
+records = [Record() for _ in range(3)]
+task = ftray.remote(lambda: (len(records), rate))
+os.environ["PICKLES"] = ""
+seen = []
+for rate in range(5): seen.append(ftray.get(task.remote()))
+""")
+    assert (os.environ.pop("PICKLES"), scope["seen"]) == ("...", [(3, rate) for rate in range(5)])
+
+
+def test_an_actor_class_follows_hidden_helpers_and_leaves_out_caches() -> None:
+    scope = script(
+        """
+locks, scale = {}, np.vectorize(lambda x: x * rate)
+@ftray.remote(num_cpus=0)
+class Actor:
+    def get(self): return locks.setdefault("a", 1) * int(scale(1))
+seen = []
+for rate in (1, 2): seen.append(ftray.get(Actor.remote().get.remote()))
+""",
+        np=np,
+    )
+    scope["locks"]["b"] = threading.Lock()
+    assert [*scope["seen"], ftray.get(scope["Actor"].remote().get.remote())] == [1, 2, 2]
 
 
 def test_a_global_that_is_deleted_or_cannot_be_pickled_fails_only_its_calls() -> None:

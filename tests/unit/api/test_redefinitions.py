@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from ftray.api.calls.redefinitions import RESIZES_MAX, Watch, watch_of
-from ftray.config import Config
+from ftray.api.calls.redefinitions import RESIZES_MAX, Watch
 from ftray.serialization.codec import dump_inband
 
 IMPORTS = "import argparse, collections, dataclasses, enum, functools, types, ftray, numpy as np\n"
@@ -38,6 +37,8 @@ NOTICED = {
     "nested item": ("x = {'a': ([1],)}" + READS_X, "x['a'][0][0] = 2"),
     "defaultdict": ("x = collections.defaultdict(int)" + READS_X, "x['a'] += 1"),
     "order of a dict": ("x = collections.OrderedDict(a=1, b=2)" + READS_X, "x.move_to_end('a')"),
+    "named item of a large dict": ("x = dict.fromkeys(range(9999))\ndef f(): return x[5000]", "x[5000] = 1"),
+    "attribute behind a method": ("class C:\n def m(s): return s.a\nx = C()\ndef f(): return x.m()", "x.a = 1"),
     "list": ("x = [1, 2]" + READS_X, "x.reverse()"),
     "set": ("x = {1}" + READS_X, "x.add(2)"),
     "length of a large list": ("x = list(range(9999))" + READS_X, "x.append(1)"),
@@ -46,6 +47,8 @@ NOTICED = {
     "all of a large array": ("x = np.zeros((999, 999)).T" + READS_X, "x += 1"),
 }
 IGNORED = {
+    "item that is not named": ("x = {'a': 1, 'b': []}\ndef f(): return x['a']", "x['b'].append(1); x['c'] = 1"),
+    "attribute that is not named": ("x = argparse.Namespace(a=1, b=1)\ndef f(): return x.a", "x.b = 2"),
     "another global": ("x = y = 1" + READS_X, "y = 2"),
     "global with the name of an attribute": ("x = y = 1\ndef f(): return x.y", "y = 2"),
     "global with the name of a parameter": ("x = 1\ndef f(x): return x", "x = 2"),
@@ -71,9 +74,9 @@ def test_a_watch_ends_exactly_if_what_the_function_reads_changes(case: str) -> N
     assert watch.is_current() == (case in IGNORED)
 
 
-def test_a_function_that_reads_nothing_or_is_imported_has_no_watch() -> None:
-    assert watch_of(script("def f(x): return x")["f"], Config()) is None
-    assert watch_of(dump_inband, Config()) is None
+def test_a_function_that_reads_nothing_or_is_imported_has_an_empty_watch() -> None:
+    assert Watch(script("def f(x): return x")["f"]).is_empty()
+    assert Watch(dump_inband).is_empty()
 
 
 def test_a_list_that_keeps_growing_is_given_up_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
