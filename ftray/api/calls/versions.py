@@ -5,7 +5,8 @@ Role: shell. A function is exported once. The values of the variables that have 
 pieces that still count in a hidden keyword argument, so retries, lineage and reference counting need nothing new. The
 worker assigns the values in its one copy of the function (`worker/execution/variables.py`).
 
-Checkpoints and durable actors name a call by its exported code, so they export the whole function after each change.
+Checkpointed and traced calls, and those of durable actors, are named by their exported code. So they export the whole
+function after each change.
 
 Rejected: loading a new copy of the function after a change (that resets what tasks keep in its other variables).
 """
@@ -43,6 +44,7 @@ class _Piece:
     def __init__(self) -> None:
         self.id = b""
         """Empty for the export."""
+        self.variant: Any = None
         self.number = 0
         """Later pieces have higher ones."""
         self.data: Any = None
@@ -104,7 +106,7 @@ class _ChangePickler(_ListingPickler):
 
     def dump(self, value: Any) -> None:
         """`value` is the function, which only serves to explain an error."""
-        super().dump(self._values)
+        ValuePickler.dump(self, (self._values, _Later(self._list_holders)))
 
     def persistent_id(self, value: Any) -> Any:
         if (earlier := self._shared.get(id(value))) is not None:
@@ -231,16 +233,18 @@ class Snapshot:
         if variant not in self._infos:
             watch, outbox, name = self.watch, core.runtime.outbox, self._function.__name__
             sent, self._sent = self._sent, None
-            if watch is None or runner is not None or outbox is not None:
-                info = self._export(core, variant, *serialize_watched(core, runner or self._function, name, watch))
+            code = runner or self._function
+            if watch is None or outbox is not None or (runner is not None and runner.site):
+                info = self._export(core, variant, *serialize_watched(core, code, name, watch))
                 if outbox is not None:
                     outbox.on_exported(info.function_id, self._function, runner is not None)
-            elif sent is not None and sent.root.is_current():
+            elif sent is not None and sent.export.variant == variant and sent.root.is_current():
                 watch.sent = sent.followed(self._function, watch)
-                info, self.changes = self.exported[None], watch.sent.argument()
+                info, self.changes = self.exported[variant], watch.sent.argument()
             else:
                 pickler = _ListingPickler(watch)
-                info = self._export(core, None, *serialize_code(core, self._function, name, (pickler.file, pickler)))
+                info = self._export(core, variant, *serialize_code(core, code, name, (pickler.file, pickler)))
+                pickler.piece.variant = variant
                 watch.sent = _Sent(watch, pickler.piece, {}, info.function_id)
                 if watch.is_empty():
                     self.watch = None

@@ -138,7 +138,7 @@ class TaskRunner:
                 else:
                     args, kwargs = deserialize_args(payload)
             if self._variables and (variables := self._variables.get(message.function_id)) is not None:
-                if variables.restore(kwargs) and observer is not None:
+                if (kwargs or variables.may_differ) and variables.restore(kwargs) and observer is not None:
                     observer.on_function_loaded(message.function_id, function)
             if message.timed:
                 self._clock.start(link, task_id)

@@ -21,8 +21,8 @@ from ftray.serialization.codec import deserialize
 from ftray.serialization.pickler import context
 from ftray.serialization.places import UNBOUND, assign, space_of
 
-CHANGES = "ftray: changes"
-"""The keyword of the hidden argument."""
+CHANGES = "<changed variables>"
+"""The keyword of the hidden argument. The word "ftray" in it would make a worker look for references."""
 
 
 class _Sent:
@@ -95,6 +95,8 @@ class Variables:
     def __init__(self, export: Piece, inspect: Callable[[bytes], None]) -> None:
         self._pieces = {b"": export}
         self._inspect = inspect
+        self.may_differ = bool(export.classes)
+        """Whether a task without the hidden argument needs `restore`."""
         self._plan: bytes | None = None
         self._assigned: dict[tuple[bytes, int, Any], tuple[Any, Any]] = {}
         """By variable: where its value is from, and the value that it had before any change."""
@@ -112,7 +114,7 @@ class Variables:
         pieces = {b"": self._pieces[b""]}
         for piece_id, (data, *refs) in zip(piece_ids, changes[1:] if changes else ()):
             pieces[piece_id] = self._pieces.get(piece_id) or self._load(data, refs, pieces)
-        self._plan = b""  # in case that the task is interrupted
+        self._plan, self.may_differ = b"", True  # The task may be interrupted before the end.
         self._pieces |= pieces
         for piece in pieces.values():
             piece.restore_classes()
@@ -132,7 +134,7 @@ class Variables:
             data = bytes(data._objects.get_one(data, None))
         self._inspect(data)
         with loading_piece() as piece:
-            piece.values = deserialize(data, load=lambda each: _Unpickler(each, refs, pieces).load())
+            piece.values, context.holders = deserialize(data, load=lambda each: _Unpickler(each, refs, pieces).load())
         return piece
 
     def _assign(self, variable: tuple[bytes, int, Any], value: Any) -> Any:

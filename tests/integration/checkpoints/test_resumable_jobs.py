@@ -72,6 +72,20 @@ def test_a_killed_driver_resumes_on_a_new_cluster_with_changed_code(tmp_path):
 
 
 @pytest.mark.heavy
+def test_an_ordinary_task_keeps_its_other_variables_after_a_change(tmp_path):
+    code = """
+import ftray
+ftray.init(num_cpus=1)
+calls = []
+task = ftray.remote(lambda: calls.append(rate) or calls)
+for rate in (1, 2, 3):
+    seen = ftray.get(task.remote())
+assert seen == [1, 2, 3], seen
+"""
+    run_driver(code, 50, {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}).close()
+
+
+@pytest.mark.heavy
 def test_a_running_task_is_cancelled_and_not_stored(tmp_path):
     @ftray.remote(checkpoint=True)
     def waits(path):
