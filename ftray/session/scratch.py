@@ -9,6 +9,7 @@ Rejected: the standard library's temporary folders (a killed process leaves them
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import os
 from collections.abc import Iterator
@@ -19,6 +20,8 @@ from ftray.session.dir_lock import State
 JOB_FILES = "job-files"
 _PREFIX = "program_"
 _LASTING_TMP = "/var/tmp"
+_suffixes = itertools.cycle(["", *(f".{number}" for number in range(1, 100))])
+"""A name is not reused at once, since the `sweep` of another program may still be removing the former folder."""
 
 
 def make() -> str:
@@ -36,7 +39,7 @@ def make() -> str:
     root = folders.checked_root(root)
     sweep()
     try:
-        return dir_lock.make(root, name)
+        return dir_lock.make(root, name + next(_suffixes))
     except OSError as error:
         raise folders.SessionError(f"cannot create a folder in {root}: {error.strerror}") from error
 
