@@ -123,9 +123,10 @@ def test_constructors_and_single_returns_may_be_async(local: bool, options: dict
             yield self.name
 
     late = Late.remote("a")
-    assert ftray.get([late.names.remote(1), late.names.remote(2), late.plain.remote()]) == ["A"] * 3
-    with pytest.raises(ValueError, match="num_returns is 1"):
-        ftray.get(late.names.remote(0))
+    assert ftray.get([late.names.remote(1), late.plain.remote()]) == ["A"] * 2
+    for count in (0, 2):
+        with pytest.raises(ValueError, match="num_returns is 1"):
+            ftray.get(late.names.remote(count))
     with pytest.raises(ActorDiedError, match="upper"):
         ftray.get(Late.remote(7).plain.remote())
 

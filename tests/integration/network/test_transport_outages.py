@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from support.machines import network, outage
@@ -19,8 +20,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.needs("namespaces
 
 
 @pytest.mark.parametrize("how", ["drop", "host-unreachable", "port-unreachable"])
-def test_an_outage_breaks_only_redialled_links_and_refuses_none(how: str) -> None:
+def test_an_outage_breaks_only_redialled_links_and_refuses_none(how: str, tmp_path: Path) -> None:
     with network(2) as (a, b), contextlib.closing(make_reactor()) as reactor:
+        (tmp_path / "sockets").mkdir()
+        reactor.session_dir = str(tmp_path)  # for its certificate
 
         def run(until: Callable[[], object]) -> None:
             deadline_ms = reactor.now_ms() + 20_000

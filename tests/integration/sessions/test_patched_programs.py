@@ -49,6 +49,7 @@ pending = [ftray.remote(lambda: time.sleep(3600)).remote()]
 for name in FREEZERS:
     check(name, pending)
     ftray.get(ftray.remote(check).remote(name, pending))
+ftray.cancel_all()
 """
 GREENLETS = """
 import gevent.monkey

@@ -54,6 +54,7 @@ def add_heads(cluster):
         spec = NodeSpec(
             num_cpus=0, num_gpus=0, memory=MEMORY_BYTES, object_store_bytes=1 << 20, token=TOKEN, port=PORT,
             gcs_dir="/gcs", heads=[endpoint_of(first)], join=True, cluster_id=ask(cluster, "replicate")["cluster_id"],
+            config=first.spec.config,
         )  # fmt: skip
         head = Host(f"head{number}", spec, machines._new_machine)
         spec.head_endpoint = endpoint_of(head)
