@@ -414,11 +414,10 @@ def test_a_failure_reaches_the_end_of_a_long_chain(cluster):
         get(ref)
 
 
-def test_both_nodes_work_on_a_small_shuffle_that_fills_their_stores():
+def test_both_nodes_work_on_a_small_shuffle_that_fills_their_stores(tmp_path):
     side = 8
     block_bytes = 24_000_000 // side
     step_s = 0.025
-    times_s = []
 
     @ftray.remote
     def make():
@@ -436,11 +435,11 @@ def test_both_nodes_work_on_a_small_shuffle_that_fills_their_stores():
         began = time.monotonic()
         ranges = zip(*[cut.remote(make.remote()) for _ in range(side)])
         assert get([first.remote(*pieces) for pieces in ranges]) == [0] * side
-        times_s.append(time.monotonic() - began)
+        (tmp_path / str(time.monotonic() - began)).touch()
 
     shuffle()
     # One node alone would sleep so long. The best schedule counts, since two in three also wait for further spills.
-    assert min(times_s) < 2 * side * step_s
+    assert min(float(each.name) for each in tmp_path.iterdir()) < 2 * side * step_s
 
 
 @simulated(nodes=0, driver_cpus=4, store_bytes=12_000_000)
