@@ -69,6 +69,7 @@ class _State:
     """The global variables of each module, once `share_globals` was called."""
     arrived: list[type] | None = None
     """None outside `noting_arrivals`."""
+    is_kept: Callable[[type], bool] | None = None
 
 
 _state = system.process_local(_State)
@@ -348,12 +349,12 @@ def preset_class(made: type, attributes: dict[str, Any]) -> None:
 
 @stable_name
 def set_class_state(made: type, state: Any) -> None:
-    """Sets a class's attributes to the sender's, unless it was defined here.
+    """Sets a class's attributes to the sender's, unless it was defined here or is kept.
 
     With shared globals, an existing class's variables keep their values in this process.
     """
     arrivals = _received_classes.get(made)
-    if arrivals is None:
+    if arrivals is None or (_state.arrived is None and _state.is_kept is not None and _state.is_kept(made)):
         return
     *earlier, attributes, members = state
     lacks_slots = "__slots__" in attributes and "__slots__" not in vars(made)
@@ -427,6 +428,11 @@ def _has_own_state_format(kind: type) -> bool:
 def arrivals_of(cls: type) -> int:
     """Returns how often a class has arrived by value. Each arrival replaces its attributes with new copies."""
     return _received_classes.get(cls, 0)
+
+
+def keep_classes(is_kept: Callable[[type], bool]) -> None:
+    """Makes these classes keep their attributes when they arrive outside `noting_arrivals`, as inside a value."""
+    _state.is_kept = is_kept
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import copyreg
 import functools
 import logging
 import sys
-from collections import OrderedDict, deque
+from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
@@ -44,6 +44,7 @@ take quadratic time."""
 _WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
 _IMMUTABLE_TYPE = 1 << 8
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_PLAIN_WRAPPERS = frozenset((SimpleNamespace, ChainMap, UserDict, UserList))
 
 
 class Leaf:
@@ -341,14 +342,13 @@ def keys_of(holder: Any) -> list[Any]:
 
 
 def _contents_of(value: Any) -> list[Any]:
-    """The items of a container, or the attributes of an instance. Keys are among them."""
+    """The items of a container, and the attributes of an instance. Keys are among them."""
     base = _container_type(value)
-    if base is None:
-        keys = keys_of(value)
-        return [*keys, *(space_of(value, key).get(key, UNBOUND) for key in keys)]
+    keys = keys_of(value) if base is None or (type(value) is not base and _is_record(type(value))) else []
+    contents = [*keys, *(space_of(value, key).get(key, UNBOUND) for key in keys)]
     if base is dict:
-        return [*(OrderedDict if issubclass(type(value), OrderedDict) else dict).__iter__(value), *dict.values(value)]
-    return list(base.__iter__(value))
+        contents += (OrderedDict if issubclass(type(value), OrderedDict) else dict).__iter__(value)
+    return [*contents, *_items(base, value)] if base else contents
 
 
 def _has_contents(value: Any, items: list[Any]) -> bool:
@@ -373,6 +373,8 @@ def is_plain_record(kind: Any) -> bool:
     """Whether the pickle of an instance consists of its attributes, so that they can be sent one by one."""
     if kind is SimpleNamespace or kind is object:
         return True
+    if kind.__hash__ not in (None, object.__hash__):  # The sets and dicts that contain it would not notice a change.
+        return False
     hooks = "__reduce_ex__", "__reduce__", "__getstate__", "__getattribute__", "__new__"
     is_plain = all(getattr(kind, name) is getattr(object, name) for name in hooks) and not hasattr(kind, "__setstate__")
     return is_plain and _is_record(kind) and kind not in registered and kind not in copyreg.dispatch_table
@@ -394,7 +396,7 @@ def _is_method(value: Any) -> bool:
 def _is_record(kind: type) -> bool:
     """Whether the attributes of the instances are the program's data, and not the state of a library."""
     argparse = sys.modules.get("argparse")
-    return kind is SimpleNamespace or (argparse is not None and kind is argparse.Namespace) or not is_of_library(kind)
+    return kind in _PLAIN_WRAPPERS or (argparse is not None and kind is argparse.Namespace) or not is_of_library(kind)
 
 
 def _wrapped_by(value: Any) -> list[Any] | None:

@@ -77,7 +77,13 @@ class _ListingPickler(ValuePickler):
         super().__init__(self.file)
 
     def dump(self, value: Any) -> None:
-        super().dump(_Later(lambda: (with_holders, (value, _Later(self._list_holders)))))
+        self._dump_once(_Later(lambda: (with_holders, (value, _Later(self._list_holders)))))
+
+    def _dump_once(self, value: Any) -> None:
+        try:
+            super().dump(value)
+        finally:
+            self.clear_memo()  # It refers to this pickler, and that cycle would keep the values.
 
     def _list_holders(self) -> Any:
         watch, piece = self._watch, self.piece
@@ -106,7 +112,7 @@ class _ChangePickler(_ListingPickler):
 
     def dump(self, value: Any) -> None:
         """`value` is the function, which only serves to explain an error."""
-        ValuePickler.dump(self, (self._values, _Later(self._list_holders)))
+        self._dump_once((self._values, _Later(self._list_holders)))
 
     def persistent_id(self, value: Any) -> Any:
         if (earlier := self._shared.get(id(value))) is not None:

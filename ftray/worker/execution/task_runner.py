@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftray import system
+from ftray.serialization.by_value import keep_classes
 from ftray.serialization.codec import deserialize_args
 from ftray.wire.messages import PushTask, TasksReturned
 from ftray.wire.reactor import Link
@@ -61,6 +62,13 @@ class TaskRunner:
         self._before_user_code = before_user_code
         self._calls: dict[bytes, int] = {}
         """Functions with `max_calls` -> how often they have run here."""
+        keep_classes(self._is_of_running_task)
+
+    def _is_of_running_task(self, cls: type) -> bool:
+        """An instance that a task gets must not bring back the class attributes of another time."""
+        running = self._state.running
+        variables = running and self._variables.get(running.function_id)
+        return variables is not None and variables.has_class(cls)
 
     def current(self) -> tuple[Link, PushTask]:
         """The running task, and the link to its owner. Only that task may call this."""

@@ -3,7 +3,7 @@
 Role: shell, in workers. A function is loaded once. A call carries the variables that have changed since its export
 (`api/calls/versions.py`), and only those that differ from the previous task's are assigned.
 
-A class of the script exists once in a process, and every pickle that contains it overwrites its attributes. So they are
+A class of the script exists once in a process, and the pickles of other functions overwrite its attributes. So they are
 restored too, but only those that were sent as different objects: a cache that was sent as None keeps its value.
 """
 
@@ -100,6 +100,10 @@ class Variables:
         self._plan: bytes | None = None
         self._assigned: dict[tuple[bytes, int, Any], tuple[Any, Any]] = {}
         """By variable: where its value is from, and the value that it had before any change."""
+
+    def has_class(self, cls: type) -> bool:
+        """Whether the class came with the function's export, so that `restore` decides its attributes."""
+        return cls in self._pieces[b""].classes
 
     def restore(self, kwargs: dict[str, Any] | None) -> bool:
         """Takes the hidden argument from a task's, and returns whether variables were assigned. A hot path."""

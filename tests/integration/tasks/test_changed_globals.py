@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
+import weakref
 from typing import Any
 
 import numpy as np
@@ -223,6 +225,24 @@ def f(): return node is MISSING or (index[node], node.mark)
 for node in nodes[500:503]: node.mark = 1; call()
 node = MISSING; call()
 """,
+    "member of a set": """
+import dataclasses
+@dataclasses.dataclass(unsafe_hash=True)
+class Point: x: int
+point = Point(0)
+active = {point}
+def f(): return point.x, point in active
+for x in (1, 2): active.remove(point); point.x = x; active.add(point); call()
+""",
+    "stored instance": """
+class Model:
+    rate = 0
+    def scaled(self): return scale
+scale = 0
+stored = ftray.put(Model())
+def f(): return ftray.get(stored).scaled(), Model.rate
+for scale in (1, 2): Model.rate = scale; call()
+""",
     "long chain": """
 class Link:
     def __init__(self, earlier): self.earlier, self.size = earlier, 0
@@ -246,6 +266,31 @@ def test_a_program_has_the_results_that_it_has_in_one_process(name: str) -> None
         return seen
 
     assert results("def call(): seen.append(ftray.get(task(f).remote()))") == results("def call(): seen.append(f())")
+
+
+def test_an_instance_among_the_arguments_leaves_the_cache_in_its_class() -> None:
+    scope = script("""
+class Job: loads = 0
+@ftray.remote
+def run(job):
+    Job.loads += 1
+    return Job.loads
+""")
+    assert [ftray.get(scope["run"].remote(scope["Job"]())) for _ in range(3)] == [1, 2, 3]
+
+
+def test_a_former_value_is_freed_without_a_garbage_collection() -> None:
+    scope = script("task = ftray.remote(lambda: weights.sum())")
+    former = []
+    gc.disable()
+    try:
+        for _ in range(4):
+            scope["weights"] = np.ones(3)
+            former.append(weakref.ref(scope["weights"]))
+            assert ftray.get(scope["task"].remote()) == 3
+        assert [each() is None for each in former] == [True, True, True, False]
+    finally:
+        gc.enable()
 
 
 def test_calls_that_run_out_of_order_have_their_own_values() -> None:
