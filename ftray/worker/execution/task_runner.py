@@ -67,7 +67,7 @@ class TaskRunner:
     def _is_of_running_task(self, cls: type) -> bool:
         """An instance that a task gets must not bring back the class attributes of another time."""
         running = self._state.running
-        variables = running and self._variables.get(running.function_id)
+        variables = self._variables.get(running.function_id) if running else None
         return variables is not None and variables.has_class(cls)
 
     def current(self) -> tuple[Link, PushTask]:
