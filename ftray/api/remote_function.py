@@ -12,6 +12,8 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
+import msgspec
+
 from ftray import system
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.copies import check_nodes
@@ -28,7 +30,7 @@ from ftray.api.placement_groups import captured
 from ftray.exceptions import SerializationError, UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.tasks.dispatch import ClassQueue
-from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core, core_or_none, process
@@ -43,8 +45,24 @@ if TYPE_CHECKING:
     from ftray.api.graphs import FunctionNode
     from ftray.checkpoints.api.functions import Submitter
 
-_LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class", "_arity", "_num_returns"))
+_LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class"))
 """Attributes of a remote function that are set late."""
+
+
+class _Binding(msgspec.Struct, kw_only=True):
+    """A function's resolved options in one session. `__getattr__` would slow each read of them from the function."""
+
+    core: Core
+    arity: Arity
+    num_returns: int
+    max_retries: int
+    node_retries: int | None
+    options: TaskOptions
+    slices: int
+    solo: bool
+    checkpointing: Submitter | None
+    watch: Watch | None
+    changes: Any
 
 
 class RemoteFunction(Runs[F]):
@@ -64,21 +82,11 @@ class RemoteFunction(Runs[F]):
         self._needs = self._placing.needs
         self._by_placement_group: dict[bytes, RemoteFunction[F]] = {}
         """Variants of this function, one for each placement group that captures its calls."""
-        self._task_options = DEFAULT_OPTIONS
-        self._slices = NO_SLICES
-        self._solo = False
         self._shared: dict[Any, Any] = {} if shared is None else shared
         """Session -> the function's latest `Snapshot`; shared by all option sets of one function."""
-        self._checkpointing: Submitter | None = None
-        self._core: Core | None = None
-        self._watch: Watch | None = None
-        self._changes: Any = None
+        self._binding: _Binding | None = None
         self._ftray_info: FunctionInfo
-        self._num_returns: int
-        self._arity: Arity
         self._ftray_class: ClassQueue
-        self._max_retries = 0
-        self._node_retries: int | None = None
 
     if not TYPE_CHECKING:  # so that type checkers reject the call too
 
@@ -115,7 +123,7 @@ class RemoteFunction(Runs[F]):
 
     def _ftray_unbind(self) -> None:
         """Makes the next call read the job's environment again."""
-        self._core = None
+        self._binding = None
 
     def _ftray_redefine(self, function: Any) -> None:
         """Makes the next call export this function, as it is then."""
@@ -123,7 +131,7 @@ class RemoteFunction(Runs[F]):
         self._shared.clear()
         self._ftray_unbind()
 
-    def _ftray_bind(self, core: Core) -> None:
+    def _ftray_bind(self, core: Core) -> _Binding:
         """Exports the function and resolves its options, at its first call in a session.
 
         Raises SerializationError or ValueError.
@@ -134,24 +142,21 @@ class RemoteFunction(Runs[F]):
         if self._options.get("fallback_strategy"):
             chosen = with_fallback(core, self._options, 1.0)
             placing = placing_of(chosen, resource_needs(self._options, 1.0), self._what)
-        self._arity = Arity(signature_of(self._function))
-        self._num_returns = return_count(self._options, self._function)
-        self._max_retries, self._node_retries = retry_limits(self._options, config)
-        options = self._task_options = task_options(
+        num_returns = return_count(self._options, self._function)
+        max_retries, node_retries = retry_limits(self._options, config)
+        options = task_options(
             self._options,
             config,
-            num_returns=self._num_returns,
+            num_returns=num_returns,
             uses_gpus=bool(self._needs.get("GPU")),
             place=placing.group,
         )
         if _is_measured_separately(options):
             info = info.measured_separately(options.name)
-        retriable = self._max_retries != 0
+        retriable = max_retries != 0
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
         is_plain = retriable and options.copies == 1 and checkpointing is None and core.runtime.outbox is None
-        may_slice = is_plain and config.pack_returns and self._num_returns >= SLICES_MIN
-        self._slices = MAY_SLICE if may_slice else NO_SLICES
-        self._solo = not retriable or options.timeout_s > 0
+        may_slice = is_plain and config.pack_returns and num_returns >= SLICES_MIN
         environment = core.runtime.environment
         if self._options.get("runtime_env"):
             from ftray.api.startup.packaging import environment_of
@@ -160,23 +165,35 @@ class RemoteFunction(Runs[F]):
         self._ftray_class = _scheduling_class(core, info.name, placing, environment, retriable)
         if checkpointing is not None:
             checkpointing.set_environment(environment)
-        self._checkpointing = checkpointing
-        self._ftray_info, self._changes, self._watch = info, snapshot.changes, snapshot.watch
-        self._core = core
+        self._ftray_info = info
+        binding = self._binding = _Binding(
+            core=core,
+            arity=Arity(signature_of(self._function)),
+            num_returns=num_returns,
+            max_retries=max_retries,
+            node_retries=node_retries,
+            options=options,
+            slices=MAY_SLICE if may_slice else NO_SLICES,
+            solo=not retriable or options.timeout_s > 0,
+            checkpointing=checkpointing,
+            watch=snapshot.watch,
+            changes=snapshot.changes,
+        )
+        return binding
 
-    def _ftray_follow(self, core: Core) -> None:
+    def _ftray_follow(self, binding: _Binding) -> _Binding:
         """Takes up the function's present version, and sends that if needed. Raises as `_ftray_bind` does."""
-        if self._checkpointing is not None:  # The keys of its calls change too.
-            self._ftray_bind(core)
-            return
-        info, _, snapshot = self._ftray_export(core)
+        if binding.checkpointing is not None:  # The keys of its calls change too.
+            return self._ftray_bind(binding.core)
+        info, _, snapshot = self._ftray_export(binding.core)
         earlier = self._ftray_info
         if info.function_id == earlier.function_id:
             info = earlier
-        elif _is_measured_separately(self._task_options):
-            info = info.measured_separately(self._task_options.name)
+        elif _is_measured_separately(binding.options):
+            info = info.measured_separately(binding.options.name)
             info.take_estimates(earlier)
-        self._ftray_info, self._changes, self._watch = info, snapshot.changes, snapshot.watch
+        self._ftray_info, binding.changes, binding.watch = info, snapshot.changes, snapshot.watch
+        return binding
 
     def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None, Snapshot]:
         """Sends the function unless another option set has. Also returns its submitter in a job with checkpoints."""
@@ -213,12 +230,12 @@ class RemoteFunction(Runs[F]):
         Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, CopiesUnavailableError,
         and TypeError if the arguments do not match the signature.
         """
-        core = process.core
-        if core is not self._core or core is None:
-            core = get_core()
-            self._ftray_bind(core)
-        elif self._watch is not None and not self._watch.is_current():
-            self._ftray_follow(core)
+        binding = self._binding
+        if binding is None or binding.core is not process.core:
+            binding = self._ftray_bind(get_core())
+        elif binding.watch is not None and not binding.watch.is_current():
+            binding = self._ftray_follow(binding)
+        core = binding.core
         runtime = core.runtime
         context = current_task.get() or runtime.root_context
         place = context.place or runtime.actor_place
@@ -227,25 +244,25 @@ class RemoteFunction(Runs[F]):
                 place, self.options(**captured(place, self._options))
             )
             return inside.remote(*args, **kwargs)
-        arity = self._arity
+        arity = binding.arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
         if deferred:  # A loop of calls leaves the runtime too briefly for the retries of a signal to meet it outside.
             deliver_after_pickling()
-        options = self._task_options.for_repeated_parent if context.is_repeated else self._task_options
+        options = binding.options.for_repeated_parent if context.is_repeated else binding.options
         now_s = system.wall_time()
         if directory := runtime.directory.for_call(now_s):
             options = in_directory(options, directory)
         if options.copies > 1:
             check_nodes(core, options.copies, self._what)
         submit = None
-        if self._checkpointing is not None:
-            context, args, submit = self._checkpointing.prepare(context, args, kwargs, options.directory)
+        if binding.checkpointing is not None:
+            context, args, submit = binding.checkpointing.prepare(context, args, kwargs, options.directory)
         info = self._ftray_info
-        if self._changes is not None:
-            kwargs[CHANGES] = self._changes
+        if binding.changes is not None:
+            kwargs[CHANGES] = binding.changes
         data, deps, holds, kept = pack(core, args, kwargs, info.name) if args or kwargs else NOTHING
-        count = self._num_returns
+        count = binding.num_returns
         if info.captured_ids:
             holds += info.captured_ids
         task_id = (context.known_prefix or context.prefix) + context.counter().to_bytes(4, "little")
@@ -253,20 +270,20 @@ class RemoteFunction(Runs[F]):
             task_id,
             info,
             count,
-            self._max_retries,
+            binding.max_retries,
             options,
             holds,
             b"",
             deps,
             self._ftray_class,
-            self._solo,
-            self._node_retries,
+            binding.solo,
+            binding.node_retries,
             0,
             context.task_id,
             now_s,
         )
         if count != 1:
-            task.slices = self._slices
+            task.slices = binding.slices
         if runtime.outbox is not None and (earlier := runtime.outbox.results_of_earlier_run(task, data)):
             return earlier
         first_id = task_id + INDEX0
