@@ -30,7 +30,7 @@ import threading
 import time
 import typing
 from collections.abc import Callable, Collection, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any, NoReturn, TypeVar
 
 from ftray.portability import clocks, platforms
@@ -162,7 +162,22 @@ replace = os.replace
 unlink = os.unlink
 exists = os.path.exists
 realpath = os.path.realpath
-getcwd = os.getcwd
+
+
+@cache
+def _native_getcwd() -> Callable[[], bytes | None]:
+    import ctypes
+
+    function = ctypes.PyDLL(None).getcwd
+    function.restype = ctypes.c_char_p
+    buffer = ctypes.create_string_buffer(4096)
+    return partial(function, buffer, ctypes.c_size_t(len(buffer)))
+
+
+def getcwd() -> str:
+    """Like `os.getcwd`, but keeps the GIL. Handing it to the service thread costs a submission ten times the call."""
+    path = _native_getcwd()() if platforms.IS_LINUX else None
+    return os.getcwd() if path is None else os.fsdecode(path)
 
 
 def chdir(path: str) -> None:
