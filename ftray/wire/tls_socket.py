@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import ssl
+from operator import attrgetter
 from typing import Any
 
 from ftray import system
@@ -58,11 +59,6 @@ class TlsSocket:
         self._unsent: bytes | memoryview = b""
         self._uncounted = 0
         """The plain bytes that `_unsent` completes."""
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith(("send", "recv")):  # They would bypass the encryption.
-            raise AttributeError(name)
-        return getattr(self.plain, name)
 
     @property
     def buffered(self) -> bool:
@@ -221,3 +217,9 @@ class TlsSocket:
                 "on every machine, and check their clocks"
             )
         return OSError(errno.EPROTO, f"TLS failed: {reason}")
+
+
+# With `__getattr__` in place of these properties, every attribute would be slow to read.
+for _name in dir(system.Socket):
+    if not _name.startswith(("_", "send", "recv", "makefile")):  # Those would bypass the encryption.
+        setattr(TlsSocket, _name, property(attrgetter(f"plain.{_name}")))
