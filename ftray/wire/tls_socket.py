@@ -75,12 +75,11 @@ class TlsSocket:
             size = len(data)
             while sent < size:
                 if not self._unsent:
-                    end = min(size, sent + BATCH_BYTES)
-                    at = sent + self._session.write(data if size <= RECORD_BYTES and not sent else data[sent:end])
-                    while at < end:
-                        at += self._session.write(data[at:end])
+                    if size <= RECORD_BYTES and not sent:
+                        self._uncounted = self._session.write(data)
+                    else:
+                        self._encrypt(data[sent : sent + BATCH_BYTES])
                     self._unsent = self._outgoing.read()
-                    self._uncounted = end - sent
                 try:
                     count = self.plain.send(self._unsent)
                 except BlockingIOError:
@@ -93,6 +92,12 @@ class TlsSocket:
                     self._unsent = b""
                     sent += self._uncounted
             return sent
+
+    def _encrypt(self, batch: bytes | bytearray | memoryview) -> None:
+        at = 0
+        while at < len(batch):
+            at += self._session.write(batch[at:] if at else batch)
+        self._uncounted = at
 
     def sendall(self, data: bytes) -> None:
         """Sends all the data. The socket must be blocking."""
@@ -108,10 +113,11 @@ class TlsSocket:
                 return b""
             records: list[bytes] = []
             try:
-                while self._incoming.pending:
-                    if not (record := self._session.read(RECORD_BYTES)):
-                        return b"".join(records)  # close_notify
+                while record := self._session.read(RECORD_BYTES):
+                    if not self._incoming.pending:
+                        break
                     records.append(record)
+                return b"".join((*records, record)) if records else record  # It is empty after close_notify.
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLError as error:
