@@ -30,7 +30,7 @@ import threading
 import time
 import typing
 from collections.abc import Callable, Collection, Mapping
-from functools import cache, partial
+from functools import cache
 from typing import Any, NoReturn, TypeVar
 
 from ftray.portability import clocks, platforms
@@ -171,7 +171,8 @@ def _native_getcwd() -> Callable[[], bytes | None]:
     function = ctypes.PyDLL(None).getcwd
     function.restype = ctypes.c_char_p
     buffer = ctypes.create_string_buffer(4096)
-    return partial(function, buffer, ctypes.c_size_t(len(buffer)))
+    size = ctypes.c_size_t(len(buffer))
+    return lambda: function(buffer, size)
 
 
 def getcwd() -> str:
