@@ -2,6 +2,7 @@
 
 Role: logic.
 """
+
 from __future__ import annotations
 
 CUT_OFF = (

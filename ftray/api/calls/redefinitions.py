@@ -29,7 +29,13 @@ from ftray import system
 from ftray.config import Config
 from ftray.serialization.pickler import is_ndarray, registered
 from ftray.serialization.places import UNBOUND, space_of
-from ftray.serialization.reached_code import is_of_library, is_sent_by_value, names_changed_by, uses_of_globals
+from ftray.serialization.reached_code import (
+    is_of_library,
+    is_sent_by_value,
+    names_changed_by,
+    reads_to_fill,
+    uses_of_globals,
+)
 
 log = logging.getLogger("ftray.worker")
 
@@ -44,6 +50,7 @@ take quadratic time."""
 _WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
 _IMMUTABLE_TYPE = 1 << 8
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_CACHED_FUNCTION = type(functools.cache(len))
 _PLAIN_WRAPPERS = frozenset((SimpleNamespace, ChainMap, UserDict, UserList))
 
 
@@ -122,13 +129,16 @@ class Variable:
         return self.space.get(self.key, UNBOUND) is self.value and all(check() for check in self.checks)
 
 
+Variables = dict[tuple[int, Any], Variable]
+"""By the id of the holder, and the key."""
+
+
 class Watch:
     """What some code reads, as it was when the code was pickled. `earlier` is the watch that this one replaces, and
     `more_code` is what `add_pickled` has found before."""
 
     def __init__(self, code: Any, earlier: Watch | None = None, more_code: Iterable[Any] = ()) -> None:
-        self.variables: dict[tuple[int, Any], Variable] = {}
-        """By the id of the holder, and the key."""
+        self.variables: Variables = {}
         self.holders: dict[int, Any] = {}
         self.shapes: dict[int, list[Any]] = {}
         """The keys of the holders that are watched whole."""
@@ -169,9 +179,34 @@ class Watch:
     def differs_only_in_caches(self, earlier: Watch) -> bool:
         """If so, this watch can take the place of the other, although the code could not be pickled."""
         self._add_code(earlier._functions)
-        old = earlier.variables
-        changed = [each for key, each in self.variables.items() if key not in old or not old[key].is_current()]
-        return bool(old) and all(map(self.is_cache, changed))
+        return bool(earlier.variables) and all(map(self.is_cache, self._changed_since(earlier.variables).values()))
+
+    def outdates_a_cache(self, old: Variables) -> bool:
+        """Whether tasks may have filled a cache that is empty here from a variable that has changed since `old`."""
+        filled = {name for each in self._functions for name in names_changed_by(each)}
+        caches = {
+            key: each
+            for key, each in self.variables.items()
+            if type(each.value) is _CACHED_FUNCTION or (not filled.isdisjoint(each.names) and _is_vacant(each.value))
+        }
+        changed = self._changed_since(old).keys() if caches else ()
+        return any(self._sources_of(each).keys() & changed for key, each in caches.items() if key not in changed)
+
+    def _changed_since(self, old: Variables) -> Variables:
+        return {key: each for key, each in self.variables.items() if key not in old or not old[key].is_current()}
+
+    def _sources_of(self, cache: Variable) -> Variables:
+        sources = Watch(cache.value)
+        for function in self._functions:
+            for name in set(cache.names).intersection(names_changed_by(function)):
+                uses, others = reads_to_fill(function.__code__, name)
+                for used, step in uses:
+                    sources._add_variable(function.__globals__, used, step=step)
+                for each in self.variables.values():
+                    if each.names[-1] in others and type(each.holder) is not dict:
+                        sources._add_variable(each.holder, each.key)
+        sources._add_code(())
+        return sources.variables
 
     # --- the walk -----------------------------------------------------------------------------------------------------
 
@@ -325,6 +360,10 @@ class Watch:
         if leaf.may_change:
             self._add_check(variable, leaf.is_same)
         self._add_code_of(leaf.sample)
+
+
+def _is_vacant(value: Any) -> bool:
+    return value is None or value is UNBOUND or (issubclass(type(value), dict) and not dict.__len__(value))
 
 
 def keys_of(holder: Any) -> list[Any]:

@@ -6,15 +6,16 @@ pieces that still count in a hidden keyword argument, so retries, lineage and re
 worker assigns the values in its one copy of the function (`worker/execution/variables.py`).
 
 Checkpointed and traced calls, and those of durable actors, are named by their exported code. So they export the whole
-function after each change.
+function after each change. So does a change from which tasks may have filled a cache, such as a model's path.
 
-Rejected: loading a new copy of the function after a change (that resets what tasks keep in its other variables).
+Rejected: loading a new copy of the function after each change (that resets what tasks keep in its other variables).
 """
 
 from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import cache
 from io import BytesIO
 from types import FunctionType
@@ -68,16 +69,18 @@ class _Later:
 
 
 class _ListingPickler(ValuePickler):
-    """Appends the holders that the pickle contains, and makes the watch follow all code in it."""
+    """Appends the holders that the pickle contains, and makes the watch follow all code in it. With a `salt`, workers
+    load the pickle even if they have an equal one."""
 
-    def __init__(self, watch: Watch) -> None:
+    def __init__(self, watch: Watch, salt: bytes = b"") -> None:
+        self._salt = salt
         self.piece = _Piece()
         self.file = BytesIO()
         self._watch = watch
         super().__init__(self.file)
 
     def dump(self, value: Any) -> None:
-        self._dump_once(_Later(lambda: (with_holders, (value, _Later(self._list_holders)))))
+        self._dump_once(_Later(lambda: (with_holders, (value, _Later(self._list_holders), self._salt))))
 
     def _dump_once(self, value: Any) -> None:
         try:
@@ -245,17 +248,29 @@ class Snapshot:
                 if outbox is not None:
                     outbox.on_exported(info.function_id, self._function, runner is not None)
             elif sent is not None and sent.export.variant == variant and sent.root.is_current():
-                watch.sent = sent.followed(self._function, watch)
-                info, self.changes = self.exported[variant], watch.sent.argument()
+                info = self._follow(core, variant, code, watch, sent)
             else:
-                pickler = _ListingPickler(watch)
-                info = self._export(core, variant, *serialize_code(core, code, name, (pickler.file, pickler)))
-                pickler.piece.variant = variant
-                watch.sent = _Sent(watch, pickler.piece, {}, info.function_id)
-                if watch.is_empty():
-                    self.watch = None
+                info = self._export_listed(core, variant, code, watch)
             self._infos[variant] = info
         return self._infos[variant]
+
+    def _follow(self, core: Core, variant: Any, code: Any, watch: Watch, sent: _Sent) -> FunctionInfo:
+        if watch.outdates_a_cache(sent.variables):  # Emptying only the cache would leave flags such as `is_loaded`.
+            with suppress(SerializationError, ValueError):
+                return self._export_listed(core, variant, code, watch, sent.id)
+        watch.sent = sent.followed(self._function, watch)
+        self.changes = watch.sent.argument()
+        return self.exported[variant]
+
+    def _export_listed(self, core: Core, variant: Any, code: Any, watch: Watch, salt: bytes = b"") -> FunctionInfo:
+        pickler = _ListingPickler(watch, salt)
+        name = self._function.__name__
+        info = self._export(core, variant, *serialize_code(core, code, name, (pickler.file, pickler)))
+        pickler.piece.variant = variant
+        watch.sent = _Sent(watch, pickler.piece, {}, info.function_id)
+        if watch.is_empty():
+            self.watch = None
+        return info
 
     def _export(self, core: Core, variant: Any, info: FunctionInfo, data: bytes) -> FunctionInfo:
         before = self.exported.get(variant) or self.exported.get(None)

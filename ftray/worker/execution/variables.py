@@ -58,7 +58,7 @@ class Piece:
                 _in_force[cls] = ref(own)
 
 
-def with_holders(value: Any, holders: list[Any]) -> Any:
+def with_holders(value: Any, holders: list[Any], salt: bytes) -> Any:
     """Unpickles a value that comes with a list of the holders in it."""
     context.holders = holders
     return value

@@ -147,6 +147,78 @@ def f():
 counter = iter(range(99))
 for rate in (1, 2, 1): call()
 """,
+    "cache of a changed path": """
+def load(): return "model of " + config["path"]
+def f():
+    global model, is_loaded
+    if not is_loaded:
+        model, is_loaded = load(), True
+        loads.append(1)
+    return model, config["rate"], len(loads)
+config, loads = {"path": "", "rate": 0}, []
+for config["path"] in "aba":
+    model, is_loaded = None, False
+    loads.clear()
+    for config["rate"] in (1, 2): call()
+""",
+    "cache that is filled in steps": """
+def f():
+    global model
+    scaled = 2 * rate
+    path = (folder +
+            "/model")
+    if model is None:
+        model = []
+        model.append((path, version))
+        loads.append(1)
+    return model[0], scaled, len(loads)
+loads = []
+for folder, version in ("a1", "b1", "b2"):
+    model = None
+    loads.clear()
+    for rate in (1, 2): call()
+""",
+    "caches without a block": """
+def early():
+    global first
+    if first is not None: return first
+    first = one
+    return first
+def either():
+    global second
+    second = second or two
+    return second
+def f(): return early(), either()
+for one, two in ("ax", "bx", "by"): first = second = None; call()
+""",
+    "dict that is no cache": """
+rng, latest = np.random.default_rng(0), {}
+def f():
+    latest[os.getpid()] = epoch
+    return rng.random()
+for epoch in range(3): latest.clear(); call()
+""",
+    "cached function": """
+@functools.cache
+def load(): return path
+def f(): return load()
+for path in "aba": load.cache_clear(); call()
+""",
+    "cache in a dict": """
+cache = {}
+def f(): return cache.setdefault("model", [each + suffix for each in "ab"])
+for suffix in "xyx": cache.clear(); call()
+""",
+    "cache in a class": """
+class Job:
+    model = None
+    @classmethod
+    def load(cls):
+        if cls.model is None: cls.model = cls.path
+        return cls.model
+def f(): return Job.load()
+for Job.path in "aba": Job.model = None; call()
+""",
     "generator": """
 rng = np.random.default_rng(0)
 def f(): return rng.random(), epoch
