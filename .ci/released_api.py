@@ -116,7 +116,7 @@ def describe(modules: list[str]) -> dict[str, dict[str, Any]]:
             if ":" in name
         },
         "commands": dict(commands("ftray", import_module("ftray.cli").main)),
-        "settings": dict.fromkeys(import_module("ftray.config").Config.__struct_fields__),
+        "settings": dict.fromkeys(import_module("ftray.base.config").Config.__struct_fields__),
     }
 
 

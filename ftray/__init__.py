@@ -62,15 +62,15 @@ _WHERE = {
     "timeline": "ftray.api.timeline",
     "LoggingConfig": "ftray.api.logging_config",
     "ObjectID": "ftray.api.objects",
-    "JobID": "ftray.ids",
-    "NodeID": "ftray.ids",
-    "WorkerID": "ftray.ids",
-    "TaskID": "ftray.ids",
-    "ActorID": "ftray.ids",
-    "PlacementGroupID": "ftray.ids",
-    "FunctionID": "ftray.ids",
-    "ActorClassID": "ftray.ids",
-    "UniqueID": "ftray.ids",
+    "JobID": "ftray.base.ids",
+    "NodeID": "ftray.base.ids",
+    "WorkerID": "ftray.base.ids",
+    "TaskID": "ftray.base.ids",
+    "ActorID": "ftray.base.ids",
+    "PlacementGroupID": "ftray.base.ids",
+    "FunctionID": "ftray.base.ids",
+    "ActorClassID": "ftray.base.ids",
+    "UniqueID": "ftray.base.ids",
 }
 _MODULES = (
     "exceptions",
@@ -112,17 +112,21 @@ def __dir__() -> list[str]:
 
 
 class _Absent:
-    """The last-resort module finder. For Ray modules that ftray lacks, it suggests an alternative."""
+    """The last-resort module finder. It resolves the names in stored pickles, and suggests alternatives to the modules
+    of Ray that ftray lacks."""
 
     @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> None:
-        if name.startswith("ftray."):
-            from ftray.import_lock import ImportLockReleased
+    def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
+        if not name.startswith("ftray."):
+            return None
+        from ftray.base.import_lock import ImportLockReleased
 
-            with ImportLockReleased():
-                from ftray.api.absent import find
+        with ImportLockReleased():
+            from ftray.api.absent import find
+            from ftray.base.pickled_names import find_spec
 
-            find(name)
+        find(name)
+        return find_spec(name)
 
 
 sys.meta_path.append(_Absent)
@@ -157,12 +161,12 @@ if TYPE_CHECKING:
     from ftray.api.task_progress import load_progress as load_progress
     from ftray.api.task_progress import save_progress as save_progress
     from ftray.api.timeline import timeline as timeline
-    from ftray.ids import ActorClassID as ActorClassID
-    from ftray.ids import ActorID as ActorID
-    from ftray.ids import FunctionID as FunctionID
-    from ftray.ids import JobID as JobID
-    from ftray.ids import NodeID as NodeID
-    from ftray.ids import PlacementGroupID as PlacementGroupID
-    from ftray.ids import TaskID as TaskID
-    from ftray.ids import UniqueID as UniqueID
-    from ftray.ids import WorkerID as WorkerID
+    from ftray.base.ids import ActorClassID as ActorClassID
+    from ftray.base.ids import ActorID as ActorID
+    from ftray.base.ids import FunctionID as FunctionID
+    from ftray.base.ids import JobID as JobID
+    from ftray.base.ids import NodeID as NodeID
+    from ftray.base.ids import PlacementGroupID as PlacementGroupID
+    from ftray.base.ids import TaskID as TaskID
+    from ftray.base.ids import UniqueID as UniqueID
+    from ftray.base.ids import WorkerID as WorkerID

@@ -15,7 +15,7 @@ from typing import IO, Any
 import cloudpickle as _cloudpickle
 from cloudpickle import register_pickle_by_value, unregister_pickle_by_value
 
-from ftray.serialization import pickler as _pickler
+from ftray.base.serialization import pickler as _pickler
 
 __all__ = [
     "CloudPickler", "Pickler", "dump", "dumps", "load", "loads", "register_pickle_by_value",

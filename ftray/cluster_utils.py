@@ -32,11 +32,11 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 from ftray.exceptions import FtrayError
-from ftray.session import launcher, scratch, signals
-from ftray.session.folders import mark_whole_cluster
-from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
+from ftray.raylet.session import launcher, scratch, signals
+from ftray.raylet.session.folders import mark_whole_cluster
 
 if TYPE_CHECKING:
     from ftray.autoscaler.provider import Provider
@@ -365,9 +365,9 @@ class Cluster:
 
     def _alive(self) -> set[int]:
         """Returns the pids of the nodes that the cluster considers alive; empty if no head responds."""
-        from ftray.wire.node_queries import GetStatus
-        from ftray.wire.placement import is_driver_node
-        from ftray.wire.tool_client import ToolClient
+        from ftray.base.wire.node_queries import GetStatus
+        from ftray.base.wire.placement import is_driver_node
+        from ftray.base.wire.tool_client import ToolClient
 
         for head in self.heads:
             if head is None or not head.ready:
@@ -456,7 +456,7 @@ class Cluster:
 
         `what` names the query.
         """
-        from ftray.wire.tool_client import ToolClient
+        from ftray.base.wire.tool_client import ToolClient
 
         with ToolClient(
             self.endpoints[index], bytes.fromhex(self.token), timeout_s=timeout_s, tls_dir=self.tls_dir
@@ -549,7 +549,7 @@ class AutoscalingCluster:
         **config_kwargs: Any,
     ) -> None:
         from ftray.autoscaler.spec import ClusterSpec, NodeType
-        from ftray.scheduling.resources import parse_resources
+        from ftray.raylet.scheduling.resources import parse_resources
 
         limit = config_kwargs.get("max_workers", RAY_MAX_WORKERS)
         types = []

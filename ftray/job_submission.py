@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ftray.jobs.client import JobRequestError, JobSubmissionClient
-from ftray.jobs.details import DriverInfo, JobDetails, JobErrorType, JobInfo, JobStatus, JobType
+from ftray.operations.jobs.client import JobRequestError, JobSubmissionClient
+from ftray.operations.jobs.details import DriverInfo, JobDetails, JobErrorType, JobInfo, JobStatus, JobType
 
 __all__ = [
     "DriverInfo", "JobDetails", "JobErrorType", "JobInfo", "JobRequestError", "JobStatus", "JobSubmissionClient",

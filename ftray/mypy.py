@@ -39,7 +39,7 @@ FUNCTION = "ftray.api.remote_function.RemoteFunction"
 CLASS = "ftray.api.actor.ActorClass"
 HANDLE = "ftray.api.actor_handles.ActorHandle"
 METHOD = "ftray.api.actor_handles.ActorMethod"
-REFERENCE = "ftray.worker.objects.refs.ObjectRef"
+REFERENCE = "ftray.owner.shell.objects.refs.ObjectRef"
 
 MARK = "ftray"
 """Key in the metadata of a decorated class."""

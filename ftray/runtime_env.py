@@ -1,6 +1,6 @@
 """Validates and normalizes the runtime environments of tasks and actors.
 
-Role: pure. `RuntimeEnv` validates fields on construction. `api/startup/packaging.py` turns local paths into cluster
+Role: pure. `RuntimeEnv` validates fields on construction. `driver/packaging.py` turns local paths into cluster
 packages. The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
 
 Rules:
@@ -19,10 +19,9 @@ from collections.abc import Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
-from ftray.exceptions import RuntimeEnvSetupError, UsageTypeError, did_you_mean
-from ftray.hash_seed import DEFAULT_SEED, SEED_VARIABLE, parse_seed
-from ftray.ids import content_hash
-from ftray.requirements import (
+from ftray.base.hash_seed import DEFAULT_SEED, SEED_VARIABLE, parse_seed
+from ftray.base.ids import content_hash
+from ftray.base.requirements import (
     HIDDEN,
     SECRET_NAME,
     TOOLS,
@@ -32,6 +31,7 @@ from ftray.requirements import (
     sent_files,
     variables_in,
 )
+from ftray.exceptions import RuntimeEnvSetupError, UsageTypeError, did_you_mean
 
 FIELDS = (
     "env_vars", "working_dir", "py_modules", "pip", "uv", "excludes", "worker_process_setup_hook", "config", "preload",
@@ -62,7 +62,7 @@ HOOKS_VARIABLE = "FTRAY_SETUP_HOOKS"
 inherits this variable from its driver; a node does not."""
 
 PROJECT_VARIABLE = "FTRAY_PROJECT"
-"""The driver's project (`projects/description.py`)."""
+"""The driver's project (`raylet/runtime_envs/project_description.py`)."""
 FILES_OWNER_VARIABLE = "FTRAY_FILES_OWNER"
 """The supervisor of a submitted job, in hex. All drivers of that job share its copy of the uploaded files."""
 FOR_NODES = (PROJECT_VARIABLE, FILES_OWNER_VARIABLE)

@@ -10,7 +10,7 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
-from ftray.checkpoints import formats
+from ftray.features.checkpoints import formats
 from ftray.gcs import journal_format as jf
 from ftray.gcs.journal import Journal
 from ftray.gcs.state import commands as c

@@ -11,6 +11,11 @@ from zlib import crc32
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from ftray.base.wire import frames as f
+from ftray.base.wire import handshake as h
+from ftray.base.wire import messages as m
+from ftray.base.wire.handover import Arrivals
+from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import FtrayError, ProtocolError
 from ftray.gcs import codec
 from ftray.gcs.raft import messages as raft_messages
@@ -18,11 +23,6 @@ from ftray.raylet.objects import chunk_protocol as p
 from ftray.raylet.objects import transfers as t
 from ftray.raylet.objects.partial_object import PartialObject
 from ftray.store.same_machine import PLACE
-from ftray.wire import frames as f
-from ftray.wire import handshake as h
-from ftray.wire import messages as m
-from ftray.wire.handover import Arrivals
-from ftray.wire.process_endpoints import parse_process_endpoint
 
 
 def chunks(data: bytes, sizes: bytes) -> Iterator[bytes]:

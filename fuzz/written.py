@@ -12,12 +12,12 @@ from chaos.checkers.exactly_once import check_counter
 from chaos.checkers.history import History, HistoryError, Operation
 from chaos.checkers.linearizability import check
 from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
-from ftray.api.startup.ignoring import Rules, left_out, lines_of
+from ftray.base.user_input.files import Document, UserFileError, text_of
 from ftray.chaos import SHIPPED, suite
-from ftray.session.spec import SpecError, parse_spec
+from ftray.driver.ignoring import Rules, left_out, lines_of
+from ftray.raylet.session.spec import SpecError, parse_spec
 from ftray.sim.heads import schedules as s
 from ftray.sim.heads.faults import Fault
-from ftray.user_input.files import Document, UserFileError, text_of
 
 
 def refusal(call: Callable[[], object], *kinds: type[Exception]) -> Exception | None:

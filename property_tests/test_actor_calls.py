@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.states import QUEUED, SENT, WAITING
-from ftray.tasks.table import TaskTable
-from ftray.wire.task_messages import TaskOptions
+from ftray.base.wire.task_messages import TaskOptions
+from ftray.owner.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.states import QUEUED, SENT, WAITING
+from ftray.owner.tasks.table import TaskTable
 
 INFO = FunctionInfo(b"", "A.m")
 INFLIGHT_MAX = 2

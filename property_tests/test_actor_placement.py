@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftray.base.wire.placement import Where
 from ftray.gcs.state import placement as module
 from ftray.gcs.state.placement import Placement, to_units
-from ftray.wire.placement import Where
 
 IDS = [bytes([number]) for number in range(1, 5)]
 ASKED = [to_units(each) for each in ({}, {"CPU": 1}, {"CPU": 1, "disk": 1})]

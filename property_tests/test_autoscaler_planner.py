@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from ftray.autoscaler.planner import ACTOR, GROUP, REQUEST, TASK, Bin, Demand, Need, plan
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base.wire.placement import IN, NOT_IN, LabelRule, Where
 from ftray.gcs.state.placement import to_units
-from ftray.wire.placement import IN, NOT_IN, LabelRule, Where
 
 amounts = st.fixed_dictionaries({"CPU": st.sampled_from((0.5, 1, 2, 4))}, optional={"GPU": st.sampled_from((1, 2))})
 wheres = st.sampled_from((None, None, *(Where(hard=(LabelRule("zone", how, ("a",)),)) for how in (IN, NOT_IN))))

@@ -7,13 +7,13 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.tasks.audit import check_tasks
-from ftray.tasks.dispatch import Lease, TaskDispatcher
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.retries import Retries
-from ftray.tasks.speculation import Backups
-from ftray.tasks.states import ENDED, QUEUED
-from ftray.tasks.table import TaskTable
+from ftray.owner.tasks.audit import check_tasks
+from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.retries import Retries
+from ftray.owner.tasks.speculation import Backups
+from ftray.owner.tasks.states import ENDED, QUEUED
+from ftray.owner.tasks.table import TaskTable
 
 NODES = [b"a", b"b", b"c"]
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from support.plugins.hypothesis_profiles import sequences
 
+from ftray.base.ids import BUNDLE, bundle_resources, group_resource
 from ftray.gcs.state.commands import BundlesReturned
-from ftray.ids import BUNDLE, bundle_resources, group_resource
-from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Stage
-from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, LeaseScheduler
+from ftray.raylet.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Stage
+from ftray.raylet.scheduling.leases import DedicatedGrant, DedicatedInfeasible, LeaseScheduler
 
 OWN = {"CPU": 3.7, "GPU": 1.0, "memory": 1e9}
 GROUPS = [bytes([number]) * 16 for number in range(3)]

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.tasks.audit import check_tasks
-from ftray.tasks.dispatch import Lease, TaskDispatcher
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.states import ENDED, QUEUED, SENT
-from ftray.tasks.table import TaskTable
+from ftray.owner.tasks.audit import check_tasks
+from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.states import ENDED, QUEUED, SENT
+from ftray.owner.tasks.table import TaskTable
 
 WANT_MAX = 6
 

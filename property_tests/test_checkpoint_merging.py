@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from support.checkpoint_records import append
 from support.fake_bucket import EXPIRED, FakeBucket, always
 
-from ftray import system
-from ftray.checkpoints import merging
-from ftray.checkpoints.formats import Record
-from ftray.checkpoints.store import CheckpointStore
+from ftray.base import system
+from ftray.features.checkpoints import merging
+from ftray.features.checkpoints.formats import Record
+from ftray.features.checkpoints.store import CheckpointStore
 
 pytestmark = pytest.mark.heavy
 

@@ -8,11 +8,11 @@ import pickle
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.checkpoints import formats
-from ftray.checkpoints.fingerprint import Fingerprinter
-from ftray.checkpoints.formats import FormatError, LogReader
-from ftray.checkpoints.keys import name_in, ticket_of, ticket_offset, with_ticket
-from ftray.checkpoints.spilling_map import SpillingMap
+from ftray.features.checkpoints import formats
+from ftray.features.checkpoints.fingerprint import Fingerprinter
+from ftray.features.checkpoints.formats import FormatError, LogReader
+from ftray.features.checkpoints.keys import name_in, ticket_of, ticket_offset, with_ticket
+from ftray.features.checkpoints.spilling_map import SpillingMap
 from fuzz import stored
 
 keys = st.binary(min_size=16, max_size=16)

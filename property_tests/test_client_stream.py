@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.client.transport.stream import COPIED_BYTES_MAX, HEARTBEAT_MS, SILENCE_MS, Phase, Stream
+from ftray.operations.client.transport.stream import COPIED_BYTES_MAX, HEARTBEAT_MS, SILENCE_MS, Phase, Stream
 
 WINDOW_BYTES = 30_000
 SIDES = st.sampled_from((0, 1))

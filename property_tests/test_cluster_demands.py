@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from support.plugins.hypothesis_profiles import sequences, until_found
 
-from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.demands import Demands, LeaseTarget
-from ftray.scheduling.leases import Grant, LeaseScheduler
-from ftray.scheduling.resources import ResourceSet
+from ftray.raylet.scheduling.cluster import ClusterView
+from ftray.raylet.scheduling.demands import Demands, LeaseTarget
+from ftray.raylet.scheduling.leases import Grant, LeaseScheduler
+from ftray.raylet.scheduling.resources import ResourceSet
 
 CLASSES = ({"CPU": 1.0}, {"CPU": 2.0}, {"CPU": 0.5, "disk": 1.0})
 picks = st.integers(0, 1_000)

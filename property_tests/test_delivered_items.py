@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.tasks.delivered_items import DeliveredItems
-from ftray.wire.messages import INLINE, TaskYield, Value
+from ftray.base.wire.messages import INLINE, TaskYield, Value
+from ftray.owner.tasks.delivered_items import DeliveredItems
 
 
 def item(attempt, index, digest=7):

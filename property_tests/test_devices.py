@@ -9,7 +9,7 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.scheduling.devices import ONE, Devices, Share
+from ftray.raylet.scheduling.devices import ONE, Devices, Share
 
 amounts = st.one_of(st.integers(1, 4).map(lambda count: count * ONE), st.integers(1, ONE), st.just(ONE + 1))
 events = st.one_of(

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.scheduling import draining as d
+from ftray.raylet.scheduling import draining as d
 
 OTHERS = (b"k", b"m", b"n")
 TASKS_MS = 1_000.0

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.durable.log import records as durable_log
-from ftray.durable.log.blocked import BlockedCalls
-from ftray.durable.log.records import Address, DurableLog, LoggedCall, Record, Reply
+from ftray.features.durable.log import records as durable_log
+from ftray.features.durable.log.blocked import BlockedCalls
+from ftray.features.durable.log.records import Address, DurableLog, LoggedCall, Record, Reply
 
 ids = st.sampled_from([bytes([n]) * 16 for n in range(5)])
 callers = st.sampled_from([b"a", b"b"])

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.ids import PUT_INDEX
-from ftray.lineage.table import Lineage
-from ftray.lineage.uses import Uses
-from ftray.ownership.objects import Location, ObjectTable
-from ftray.ownership.references import ReferenceTable
-from ftray.succession.logic.batches import Batches
-from ftray.succession.logic.escape_log import EscapeLog
-from ftray.succession.logic.records import Records
+from ftray.base.ids import PUT_INDEX
+from ftray.features.succession.logic.batches import Batches
+from ftray.features.succession.logic.escape_log import EscapeLog
+from ftray.features.succession.logic.records import Records
+from ftray.owner.lineage.table import Lineage
+from ftray.owner.lineage.uses import Uses
+from ftray.owner.references.objects import Location, ObjectTable
+from ftray.owner.references.table import ReferenceTable
 
 picks = st.lists(st.integers(0, 50), max_size=2)
 

@@ -8,18 +8,18 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.ids import PUT_INDEX, return_id
-from ftray.lineage.references import LineageReferences
-from ftray.lineage.table import ALL_RETURNS, Lineage
-from ftray.lineage.uses import Uses
-from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectTable
-from ftray.ownership.references import Forgot, Freed, ReferenceTable
-from ftray.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
-from ftray.succession.logic.rebuilding import Rebuilding
-from ftray.succession.logic.snapshot import restore_objects
-from ftray.tasks.dispatch import TaskDispatcher
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.table import TaskTable
+from ftray.base.ids import PUT_INDEX, return_id
+from ftray.features.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
+from ftray.features.succession.logic.rebuilding import Rebuilding
+from ftray.features.succession.logic.snapshot import restore_objects
+from ftray.owner.lineage.references import LineageReferences
+from ftray.owner.lineage.table import ALL_RETURNS, Lineage
+from ftray.owner.lineage.uses import Uses
+from ftray.owner.references.objects import IN_STORE, PENDING, Location, ObjectTable
+from ftray.owner.references.table import Forgot, Freed, ReferenceTable
+from ftray.owner.tasks.dispatch import TaskDispatcher
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.table import TaskTable
 
 OWNER = b"o" * 16
 LENDER = b"l" * 16

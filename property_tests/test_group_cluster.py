@@ -15,16 +15,16 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from support.gcs.group_checks import actor_manager, blocked_group
 from support.plugins.hypothesis_profiles import sequences
 
+from ftray.base.ids import group_resource
+from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.group_repair import PREEMPT_AFTER_MS
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import BundleState, GroupState, Result, Strategy
-from ftray.ids import group_resource
-from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken, EndLeases, NodeBundles
-from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
-from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
+from ftray.raylet.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken, EndLeases, NodeBundles
+from ftray.raylet.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
 
 CLUSTER = b"C" * 16
 JOB = b"job1"

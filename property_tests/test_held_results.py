@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.tasks.held_results import HeldResults
+from ftray.owner.tasks.held_results import HeldResults
 
 keys = st.sampled_from("ab")
 

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.durable.replication import file_format
-from ftray.durable.replication.choice import Failure, ReplicaChoice
-from ftray.durable.replication.copies import Copy, is_current, is_obsolete
-from ftray.durable.replication.parts import PART_BYTES, join, split
+from ftray.base.wire.state_replica_messages import ReplicaHello
+from ftray.features.durable.replication import file_format
+from ftray.features.durable.replication.choice import Failure, ReplicaChoice
+from ftray.features.durable.replication.copies import Copy, is_current, is_obsolete
+from ftray.features.durable.replication.parts import PART_BYTES, join, split
 from ftray.gcs.state.replica_records import VERSION, Member, ReplicaSet, repair_rank, worker_rank
-from ftray.wire.state_replica_messages import ReplicaHello
 
 ACTOR = b"a" * 16
 TAG = (worker_rank(3, 0), 2)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.durable.log.call_table import IncomingCall
-from ftray.durable.log.keyed_replies import SMALL_BYTES, KeyedReplies, stored_key
-from ftray.durable.log.records import DurableLog, size_of
-from ftray.wire.messages import PushActorTask
+from ftray.base.wire.messages import PushActorTask
+from ftray.features.durable.log.call_table import IncomingCall
+from ftray.features.durable.log.keyed_replies import SMALL_BYTES, KeyedReplies, stored_key
+from ftray.features.durable.log.records import DurableLog, size_of
 
 KEYS_MAX = 3
 LARGE = bytes(SMALL_BYTES + 1)

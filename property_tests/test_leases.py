@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.config import Config
-from ftray.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
-from ftray.scheduling.resources import ResourceSet
+from ftray.base.config import Config
+from ftray.raylet.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
+from ftray.raylet.scheduling.resources import ResourceSet
 
 TOTAL = {"CPU": 4.0, "GPU": 2.0, "disk": 1.0}
 REQUESTS: list[dict[str, float]] = [

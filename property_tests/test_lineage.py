@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from support.plugins.hypothesis_profiles import sequences, until_found
 
-from ftray.lineage.table import Lineage, LineageEntry
+from ftray.owner.lineage.table import Lineage, LineageEntry
 
 picks = st.integers(0, 1_000)
 BYTES_MAX = 20

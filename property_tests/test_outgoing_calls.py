@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.durable.log import outgoing_calls
-from ftray.durable.log.outgoing_calls import Outgoing, OutgoingCalls
-from ftray.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
+from ftray.features.durable.log import outgoing_calls
+from ftray.features.durable.log.outgoing_calls import Outgoing, OutgoingCalls
+from ftray.features.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
 
 CALLEE = b"callee"
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Profile, Work
+from ftray.base.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Profile, Work
 
 SERVERS_MAX = 2
 IDLE_MS = 60_000

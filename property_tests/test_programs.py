@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
+from ftray.base.user_input.files import Document
 from ftray.chaos.faults import INVOLVED, Fault
 from ftray.chaos.programs import Shape, render
 from ftray.chaos.programs.steps import Actor, Call
@@ -18,7 +19,6 @@ from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.fault_drawing import GROUPS
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Layout, Scenario
-from ftray.user_input.files import Document
 
 EXAMPLES = settings.default.max_examples
 RUNS = 6 if EXAMPLES <= 50 else EXAMPLES // 5

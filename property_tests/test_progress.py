@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.scheduling.loss_rate import FADE_S, SPOT_S, LossRate
-from ftray.tasks.progress import Budget, Limits, Saved, rank_of
-from ftray.tasks.progress_values import NO_KEY, Values, in_parts
+from ftray.owner.tasks.progress import Budget, Limits, Saved, rank_of
+from ftray.owner.tasks.progress_values import NO_KEY, Values, in_parts
+from ftray.raylet.scheduling.loss_rate import FADE_S, SPOT_S, LossRate
 
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=4), st.data())

@@ -11,7 +11,7 @@ from support.models.recovery_world import World
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.exceptions import ObjectLostError, WorkerCrashedError
-from ftray.lineage.references import TASK_BYTES
+from ftray.owner.lineage.references import TASK_BYTES
 
 picks = st.integers(0, 1_000)
 shapes = st.sampled_from([1, 2, -2, -5])

@@ -15,8 +15,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from support.models.reference_world import Message, Violation, World, chain, circle, empty, twice
 from support.plugins.hypothesis_profiles import sequences, until_found
 
-from ftray.ownership.outbox import Outbox
-from ftray.ownership.references import (
+from ftray.owner.references.outbox import Outbox
+from ftray.owner.references.table import (
     COVERED,
     LOST,
     REGISTERING,

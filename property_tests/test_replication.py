@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.scheduling.copy_placement import Domains
+from ftray.base.wire.domains import Domain
+from ftray.store.copy_placement import Domains
 from ftray.store.intake import Intake
 from ftray.store.replication import PAUSE_MS, Replication, Report, Search, Take
-from ftray.wire.domains import Domain
 
 OBJECT = b"object"
 OWNER = b"owner"

@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.models.texts import ENCODABLE
 
-from ftray.exceptions import SerializationError
-from ftray.serialization.codec import (
+from ftray.base.serialization.codec import (
     deserialize,
     deserialize_args,
     load_ref,
@@ -19,6 +18,7 @@ from ftray.serialization.codec import (
     serialize,
     serialize_args,
 )
+from ftray.exceptions import SerializationError
 
 pytestmark = pytest.mark.python_build
 

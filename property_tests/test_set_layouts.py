@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.durable.pickling import set_layouts
-from ftray.durable.pickling.actor_state import StateCodec
-from ftray.durable.pickling.set_layouts import DENSE_OBJECTS_MIN
+from ftray.features.durable.pickling import set_layouts
+from ftray.features.durable.pickling.actor_state import StateCodec
+from ftray.features.durable.pickling.set_layouts import DENSE_OBJECTS_MIN
 
 pytestmark = pytest.mark.python_build
 

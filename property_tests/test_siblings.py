@@ -6,12 +6,12 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.scheduling.leases import Grant, LeaseScheduler
-from ftray.tasks.audit import check_tasks
-from ftray.tasks.dispatch import Lease, TaskDispatcher
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.states import ENDED
-from ftray.tasks.table import TaskTable
+from ftray.owner.tasks.audit import check_tasks
+from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.states import ENDED
+from ftray.owner.tasks.table import TaskTable
+from ftray.raylet.scheduling.leases import Grant, LeaseScheduler
 
 TOTAL = {"CPU": 3.0, "memory": 1000.0}
 

@@ -13,11 +13,11 @@ from hypothesis import find, given, note, settings
 from hypothesis import strategies as st
 from support.plants.planted import vote_lost_on_restart
 
+from ftray.base.user_input.files import Document
 from ftray.sim.heads import schedules, strategies
 from ftray.sim.heads.faults import KINDS
 from ftray.sim.heads.runner import replay, run_seed
 from ftray.sim.heads.world import Options
-from ftray.user_input.files import Document
 
 PROFILE = settings.default
 RUNS = max(15, PROFILE.max_examples // 5)

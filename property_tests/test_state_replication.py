@@ -17,16 +17,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.durable.node.replica import StateReplica
-from ftray.durable.replication import client as c
-from ftray.durable.replication.choice import Failure
-from ftray.durable.replication.copies import is_current, is_obsolete
-from ftray.durable.replication.reader import StateReader
-from ftray.durable.replication.writer import StateWriter
+from ftray.base.wire.state_replica_messages import ReplicaCandidates, StateAck, StatePart
+from ftray.features.durable.node.replica import StateReplica
+from ftray.features.durable.replication import client as c
+from ftray.features.durable.replication.choice import Failure
+from ftray.features.durable.replication.copies import is_current, is_obsolete
+from ftray.features.durable.replication.reader import StateReader
+from ftray.features.durable.replication.writer import StateWriter
 from ftray.gcs.state.replica_records import repair_rank, worker_rank
 from ftray.gcs.state.tables import ActorState
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.wire.state_replica_messages import ReplicaCandidates, StateAck, StatePart
 
 ACTOR = b"actor"
 NODES = st.integers(0, 3)

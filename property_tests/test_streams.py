@@ -15,7 +15,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.tasks.streams import DISCARD, DROPPED, FREE, GAP, SKIP, TAKE, Stream, Window
+from ftray.owner.tasks.streams import DISCARD, DROPPED, FREE, GAP, SKIP, TAKE, Stream, Window
 
 FREE_MAX = 12
 BYTES_MAX = 60

@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from support.models.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.succession.logic import machine, owners, phases, rebuilding, replication, roll_calls, takeover
-from ftray.succession.logic.node import NodeSuccession
+from ftray.features.succession.logic import machine, owners, phases, rebuilding, replication, roll_calls, takeover
+from ftray.features.succession.logic.node import NodeSuccession
 
 seeds = st.integers(0, 2**32)
 

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.tasks import queue as task_queue
-from ftray.tasks.dispatch import ClassQueue
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.states import QUEUED, SENT, TAKEN
-from ftray.wire.task_messages import TaskOptions
+from ftray.base.wire.task_messages import TaskOptions
+from ftray.owner.tasks import queue as task_queue
+from ftray.owner.tasks.dispatch import ClassQueue
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.states import QUEUED, SENT, TAKEN
 
 FUNCTION = FunctionInfo(b"f", "f")
 

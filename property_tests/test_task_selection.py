@@ -6,9 +6,9 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftray.base.wire.filters import parse_filters
+from ftray.base.wire.task_reports import TASK_KEYS, FinishedTasks, Owner, TaskQuery, TaskReport, site_of
 from ftray.raylet.admin.task_store import TaskStore
-from ftray.wire.filters import parse_filters
-from ftray.wire.task_reports import TASK_KEYS, FinishedTasks, Owner, TaskQuery, TaskReport, site_of
 
 KINDS = [("f", "f", site_of({"CPU": 1}, pid=7)), ("F2", "f", site_of({}, pid=8)), ("A.m", "A.m", site_of({}, b"a"))]
 CONDITIONS = [

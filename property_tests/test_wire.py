@@ -21,11 +21,11 @@ from hypothesis import strategies as st
 from support.models.texts import ENCODABLE
 from support.wire_hosts import CLUSTER, TOKEN, RawPeer, Recorder, make_reactor, settle
 
+from ftray.base.wire.frames import FrameDecoder, encode_frame
+from ftray.base.wire.handshake import CHALLENGE, PROOF_BYTES, ROLE_CLIENT, ClientHandshake, ServerHandshake
+from ftray.base.wire.messages import ANY_MESSAGE, JobEnded, decode, encode
+from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
-from ftray.wire.frames import FrameDecoder, encode_frame
-from ftray.wire.handshake import CHALLENGE, PROOF_BYTES, ROLE_CLIENT, ClientHandshake, ServerHandshake
-from ftray.wire.messages import ANY_MESSAGE, JobEnded, decode, encode
-from ftray.wire.reactor import Reactor
 
 frames = st.lists(st.tuples(st.binary(max_size=40), st.binary(max_size=200)), max_size=12)
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import click
 from manual import markup
 
+from ftray.chaos.demo.command import main as demo
 from ftray.cli import main
-from ftray.demo.command import main as demo
 
 COMMON = ("--address", "--session-root", "--tls-dir", "--json")
 """These are described once, as `ftray status` has them. A command that describes one differently lists its own."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from manual import markup
 from manual.introspection import fields
 
-from ftray.config import NODE_SETTINGS, Config
+from ftray.base.config import NODE_SETTINGS, Config
 
 INTRODUCTION = """\
 Most programs need none of these settings. To change one, set the variable `FTRAY_<NAME>`, in upper case, for the
@@ -45,4 +45,4 @@ def page() -> str:
         f"Some settings describe a machine, so a node that joins with a value of its own keeps it:\n{own}.",
         markup.table(("setting", "default", "meaning"), rows),
     ]
-    return markup.document("Settings", "the docstrings in ftray/config.py", blocks)
+    return markup.document("Settings", "the docstrings in ftray/base/config.py", blocks)

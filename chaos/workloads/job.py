@@ -11,16 +11,16 @@ import shlex
 import time
 from importlib import import_module
 
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.job_logs import JobLogs
-from ftray.admin.job_records import SUCCEEDED, Job, JobRequest
-from ftray.admin.jobs import JobTable
 from ftray.chaos.control import connect
 from ftray.chaos.workloads import JOB_NODE_LABELS
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.gcs.state.commands import KillActor
 from ftray.gcs.state.tables import Table
-from ftray.jobs.submitter import JobSubmitter
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.job_logs import JobLogs
+from ftray.operations.admin.job_records import SUCCEEDED, Job, JobRequest
+from ftray.operations.admin.jobs import JobTable
+from ftray.operations.jobs.submitter import JobSubmitter
 
 count_hits = import_module("ftray.chaos.workloads.count_hits")  # mypy knows this folder by another name.
 

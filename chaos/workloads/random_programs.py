@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import ftray
+from ftray.base.config import Config
 from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render, transfers_stream
@@ -23,8 +24,7 @@ from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
-from ftray.config import Config
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 AFTERMATH_MS = 500.0
 """How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""

@@ -10,7 +10,6 @@ import random
 import time
 from functools import partial
 
-from ftray.admin.connection import ClusterConnection
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import KeyValue
 from ftray.chaos.control import connect
@@ -21,6 +20,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CHAOS_REGISTRY
 from ftray.gcs.state.tables import Code
+from ftray.operations.admin.connection import ClusterConnection
 
 CLIENTS = 4
 CALLS = 30

@@ -8,9 +8,9 @@ from __future__ import annotations
 import sysconfig
 from pathlib import Path
 
+from ftray.chaos.demo import job
+from ftray.chaos.demo.counting import differences
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
-from ftray.demo import job
-from ftray.demo.counting import differences
 
 FILES = 24
 FILE_BYTES_MAX = 60_000

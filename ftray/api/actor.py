@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Union, overload
 
 import msgspec
 
-from ftray import system
 from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
@@ -40,6 +39,11 @@ from ftray.api.cluster.restarts import free_actor_name, warn_if_from_earlier_sta
 from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
+from ftray.base import system
+from ftray.base.ids import GROUP_ID_BYTES, INDEX0
+from ftray.base.serialization.codec import NONE_PICKLED
+from ftray.base.wire.messages import ActorCreation
+from ftray.base.wire.placement import Where
 from ftray.exceptions import (
     ActorDiedError,
     ActorExit,
@@ -52,16 +56,12 @@ from ftray.exceptions import (
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
-from ftray.ids import GROUP_ID_BYTES, INDEX0
-from ftray.ownership.objects import FAILED, PENDING
-from ftray.serialization.codec import NONE_PICKLED
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.wire.messages import ActorCreation
-from ftray.wire.placement import Where
-from ftray.worker.core import Core, core_or_none
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.outbox import ActorOptions
+from ftray.owner.references.objects import FAILED, PENDING
+from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.outbox import ActorOptions
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import F
@@ -223,7 +223,7 @@ class ActorClass(Makes[T, P]):
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
         if core.checkpoints is not None:
-            from ftray.checkpoints.api.functions import export_actor, number_actor
+            from ftray.features.checkpoints.api.functions import export_actor, number_actor
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
@@ -243,7 +243,7 @@ class ActorClass(Makes[T, P]):
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
                 if watched is not None:
-                    from ftray.checkpoints.api.evidence import describe_actor
+                    from ftray.features.checkpoints.api.evidence import describe_actor
 
                     describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
@@ -332,7 +332,7 @@ class ActorClass(Makes[T, P]):
         name = options.get("name") or ""
         environment = core.runtime.environment
         if options.get("runtime_env"):
-            from ftray.api.startup.packaging import environment_of
+            from ftray.driver.packaging import environment_of
 
             environment = environment_of(core, options["runtime_env"])
         placing = placing_of(
@@ -446,7 +446,7 @@ class ActorClass(Makes[T, P]):
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._ftray_options
         if options.get("runtime_env"):
-            from ftray.api.startup.packaging import portable
+            from ftray.driver.packaging import portable
 
             options = portable(options, core_or_none())
         return ActorClass, (self.__wrapped__, options), self.__doc__
@@ -496,7 +496,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     if found is None:
         raise ValueError(f"no live actor is named {name!r} in namespace {wanted!r}")
     if core.checkpoints is not None:
-        from ftray.checkpoints.api.evidence import on_actor_found
+        from ftray.features.checkpoints.api.evidence import on_actor_found
 
         on_actor_found(core, name, wanted, found._ftray_ref.binary()[: -len(INDEX0)])
     return found

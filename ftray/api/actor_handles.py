@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 
-from ftray import system
 from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.options import IDEMPOTENCY_KEY_CHARS_MAX, METHOD_OPTIONS, check_options
@@ -18,13 +17,14 @@ from ftray.api.calls.repeated_calls import warn_if_repeated
 from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
+from ftray.base import system
+from ftray.base.ids import INDEX0, ActorID, return_ids, task_id_of
 from ftray.exceptions import UsageValueError
-from ftray.ids import INDEX0, ActorID, return_ids, task_id_of
-from ftray.tasks.actor_calls import REFUSING, ActorCalls
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.worker.core import Core, get_core, process
-from ftray.worker.objects.refs import ObjectRef, check_current
-from ftray.worker.runtime.context import current_task
+from ftray.owner.shell.core import Core, get_core, process
+from ftray.owner.shell.objects.refs import ObjectRef, check_current
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.tasks.actor_calls import REFUSING, ActorCalls
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import References, Several

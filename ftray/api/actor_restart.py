@@ -12,21 +12,22 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ftray import runtime_env, system
+from ftray import runtime_env
 from ftray.api.actor import ActorClass, ActorHandle
 from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts, check_groups
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import get_core
-from ftray.api.local.core import LocalCore
-from ftray.api.startup.packaging import environment_of
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation
+from ftray.driver.local.core import LocalCore
+from ftray.driver.packaging import environment_of
 from ftray.exceptions import FtrayError, GcsUnavailableError, UsageTypeError, UsageValueError
 from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
 from ftray.gcs.state.namespaces import CREATIONS, HANDLES
-from ftray.tasks.actor_calls import DEAD
-from ftray.wire.messages import ActorCreation
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import check_current
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import check_current
+from ftray.owner.tasks.actor_calls import DEAD
 
 POLL_S = 0.005
 CODE_FIELDS = ("working_dir", "py_modules")

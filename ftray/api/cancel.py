@@ -1,6 +1,6 @@
 """`cancel` and `cancel_all`.
 
-Role: argument checks around `worker/submission/cancellation.py`.
+Role: argument checks around `owner/shell/submission/cancellation.py`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Any
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.generators import ObjectRefGenerator
-from ftray.worker.core import core_or_none
-from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.owner.shell.core import core_or_none
+from ftray.owner.shell.objects.refs import ObjectRef, check_current
 
 Cancellable = ObjectRef[Any] | ObjectRefGenerator[Any]
 

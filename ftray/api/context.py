@@ -14,10 +14,7 @@ from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
 from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.entry import get_core, running_core
-from ftray.exceptions import FtrayError, also
-from ftray.gcs.state.commands import KvDelete
-from ftray.gcs.state.namespaces import HANDLES
-from ftray.ids import (
+from ftray.base.ids import (
     BUNDLE,
     GROUP_ID_BYTES,
     ActorID,
@@ -31,16 +28,19 @@ from ftray.ids import (
     plain_resource,
     without_addresses,
 )
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.messages import Message, ToolQuery, ToolReply
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.queries import NodeQuery, decode_json
+from ftray.base.wire.reactor import Link
+from ftray.exceptions import FtrayError, also
+from ftray.gcs.state.commands import KvDelete
+from ftray.gcs.state.namespaces import HANDLES
+from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.runtime_env import RuntimeEnv, decode, encode, without_hooks
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.queries import NodeQuery, decode_json
-from ftray.wire.reactor import Link
-from ftray.worker.core import Core, core_or_none
 from ftray.worker.execution.gpus import accelerator_ids
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
-from ftray.worker.runtime.waiting import Answer, block
 
 FLUSH_TIMEOUT_S = 1.0
 
@@ -152,7 +152,7 @@ class RuntimeContext:
             return dict(own)
         worker_id = core.runtime.worker_id.hex()
         actor_id = core.worker_state.actor_id.hex()
-        from ftray.wire.node_queries import GetNode  # Few programs ask their node.
+        from ftray.base.wire.node_queries import GetNode  # Few programs ask their node.
 
         for lease in ask_node(GetNode())["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
@@ -171,7 +171,7 @@ class RuntimeContext:
 
     def get_node_labels(self) -> dict[str, str]:
         """The labels of this node. Raises FtrayError if the node does not respond."""
-        from ftray.wire.node_queries import GetNode
+        from ftray.base.wire.node_queries import GetNode
 
         labels: dict[str, str] = ask_node(GetNode())["node"]["labels"]
         return labels
@@ -179,7 +179,7 @@ class RuntimeContext:
     def get_drain_notice(self) -> DrainNotice | None:
         """The notice of this node's drain, or None if it is not being drained. Each call asks the node, which takes
         about a millisecond."""
-        from ftray.wire.node_queries import GetDrainDeadline
+        from ftray.base.wire.node_queries import GetDrainDeadline
 
         if not self._core.runtime.raylet_endpoint:
             return None
@@ -337,7 +337,7 @@ def available_resources() -> dict[str, float]:
 
 def free_resources(*, addresses: bool) -> dict[str, float]:
     """`available_resources`, with or without the `node:<ip>` resources."""
-    from ftray.wire.node_queries import GetResources
+    from ftray.base.wire.node_queries import GetResources
 
     core = running_core()
     _flush_releases(core)
@@ -355,7 +355,7 @@ def get_node_ip_address(address: str | None = None) -> str:
     core = core_or_none()
     if core is not None:
         return host_of(parse_process_endpoint(core.runtime.endpoint).address)
-    from ftray.session.own_address import default_route_address, source_for
+    from ftray.raylet.session.own_address import default_route_address, source_for
 
     return (address and source_for(host_of(f"tcp:{address}"))) or default_route_address()
 

@@ -13,12 +13,12 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import NotInitializedError
-from ftray.worker import core as core_module
-from ftray.worker.core import Core, process
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime import fork_guard
+from ftray.owner.shell import core as core_module
+from ftray.owner.shell.core import Core, process
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime import fork_guard
 
 OWN_THREADS = "ftray-"
 """Name prefix of the runtime's own threads."""

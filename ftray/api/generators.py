@@ -1,7 +1,7 @@
 """`ObjectRefGenerator`: the iterator that a generator task returns to its caller.
 
-Role: shell around `worker/submission/streams.py`. Each step waits for the next item, as `get` does for an object, and
-returns a reference to it. Values are not fetched until they are requested.
+Role: shell around `owner/shell/submission/streams.py`. Each step waits for the next item, as `get` does for an object,
+and returns a reference to it. Values are not fetched until they are requested.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
-from ftray import system
-from ftray.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id
-from ftray.wire.messages import DYNAMIC
-from ftray.worker.core import Core
-from ftray.worker.objects.dynamic_results import DynamicObjectRefGenerator as DynamicObjectRefGenerator
-from ftray.worker.objects.refs import ObjectRef, check_current
-from ftray.worker.runtime.coroutines import waker
-from ftray.worker.runtime.waiting import Waiter, wait_lock
+from ftray.base import system
+from ftray.base.ids import COMPLETION_INDEX, HANDLE_INDEX, return_id
+from ftray.base.wire.messages import DYNAMIC
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.dynamic_results import DynamicObjectRefGenerator as DynamicObjectRefGenerator
+from ftray.owner.shell.objects.refs import ObjectRef, check_current
+from ftray.owner.shell.runtime.coroutines import waker
+from ftray.owner.shell.runtime.waiting import Waiter, wait_lock
 
 if TYPE_CHECKING:
-    from ftray.worker.submission.streams import StreamRecord
+    from ftray.owner.shell.submission.streams import StreamRecord
 
 log = logging.getLogger("ftray.worker")
 

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from ftray.api.calls.actor_facts import ClassFacts
 from ftray.api.calls.options import METHOD_OPTIONS, check_options
 from ftray.api.calls.typed import Of, Runs
+from ftray.base.serialization.pickler import Pickler
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.serialization.pickler import Pickler
-from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.owner.shell.objects.refs import ObjectRef, check_current
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass, ActorMethod

@@ -15,9 +15,9 @@ import sys
 import threading
 
 from ftray.api.importing import load
-from ftray.api.startup import init_types
-from ftray.portability.platforms import require_linux
-from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
+from ftray.base.portability.platforms import require_linux
+from ftray.driver import init_types
+from ftray.raylet.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from ftray.api.display.trace_files import TraceFiles
     from ftray.api.job_config import JobConfig
     from ftray.api.logging_config import LoggingConfig
-    from ftray.worker.core import Core
+    from ftray.owner.shell.core import Core
 
 START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
 """How long a driver waits for its node to accept it. Without a leader, the node itself refuses after `job_wait_ms`.
 Each driver also waits for several disk commits."""
 PRELOADED = (
-    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.startup.settings_warnings",
-    "ftray.session.addresses",
+    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.driver.settings_warnings",
+    "ftray.raylet.session.addresses",
 )  # fmt: skip
 """What a program needs for its first result, and imports while it waits for its node."""
 CLIENT_SCHEMES = {scheme: scheme for scheme in ("ftray", "ftray+http", "ftray+https")}
@@ -84,8 +84,8 @@ class _AddressInfo(dict[str, object]):
 
 def _rays_addresses(core: Core) -> dict[str, str | None]:
     """Ray's keys for the parts of a node. The raylet also serves the store. None stands for a part that ftray lacks."""
-    from ftray.ids import host_of
-    from ftray.wire.process_endpoints import parse_process_endpoint
+    from ftray.base.ids import host_of
+    from ftray.base.wire.process_endpoints import parse_process_endpoint
 
     socket = core.runtime.raylet_endpoint.removeprefix("unix:") or None
     return {
@@ -106,7 +106,7 @@ class Session:
     """
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any, trace: Any = None) -> None:
-        from ftray.session.addresses import address_of, names_heads
+        from ftray.raylet.session.addresses import address_of, names_heads
 
         self._ftray_core = core
         self._ftray_printer = printer
@@ -139,8 +139,8 @@ class Session:
     def _full_dashboard_url(self) -> str:
         url: str = self._info.get("dashboard_url", "")
         if not url and self._info.get("token") and not self._ftray_core.runtime.closed:
-            from ftray.admin.connection import ClusterAddress, ClusterConnection
-            from ftray.admin.dashboards import find_dashboards
+            from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+            from ftray.operations.admin.dashboards import find_dashboards
 
             cluster = ClusterAddress(tuple(self._info["gcs_endpoints"]), bytes.fromhex(self._info["token"]), self._info)
             with ClusterConnection(cluster) as connection:
@@ -318,7 +318,7 @@ def init(
 
             raise AlreadyInitializedError(_already_initialized_message(running))
         if checkpoints and (copies := os.environ.get("FTRAY_CHAOS_CHECKPOINTS")):
-            from ftray.session.checkpoint_copies import private
+            from ftray.raylet.session.checkpoint_copies import private
 
             checkpoints = private(checkpoints, copies)
         _starting = True
@@ -350,9 +350,9 @@ def init(
 def _check_green_threads() -> None:
     """Raises FtrayError if gevent or eventlet has patched this program so that a new session would hang."""
     if ("gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules) and not is_initialized():
-        from ftray import system
+        from ftray.base import system
+        from ftray.base.portability.green_threads import obstacle
         from ftray.exceptions import FtrayError
-        from ftray.portability.green_threads import obstacle
 
         if reason := obstacle(system.get_ident):
             raise FtrayError(reason)
@@ -365,7 +365,7 @@ def has_lost_session() -> bool:
 
 def _current_core() -> Core | None:
     """This process's core, without the cost of importing the runtime."""
-    core_module = sys.modules.get("ftray.worker.core")
+    core_module = sys.modules.get("ftray.owner.shell.core")
     return None if core_module is None else core_module.core_or_none()
 
 
@@ -407,7 +407,7 @@ def _prepare_for_user() -> None:
         _former_hook, sys.excepthook = sys.excepthook, _show_uncaught
     get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
     if get_shell is not None and (shell := get_shell()) is not None:
-        load("ftray.api.startup.notebooks").attach(shell)
+        load("ftray.driver.notebooks").attach(shell)
 
 
 def _show_uncaught(kind: type[BaseException], error: BaseException, tb: TracebackType | None) -> None:
@@ -425,7 +425,7 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, tb: Tracebac
 def auto_init() -> Core:
     """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
     from ftray.exceptions import LocalRayletDiedError
-    from ftray.worker.core import core_or_none, get_core
+    from ftray.owner.shell.core import core_or_none, get_core
 
     with _session_lock:
         if core_or_none() is None:
@@ -441,8 +441,8 @@ def current_session() -> Session | None:
         return _session
     if not is_initialized():
         return None
-    from ftray.wire.process_endpoints import parse_process_endpoint
-    from ftray.worker.core import get_core
+    from ftray.base.wire.process_endpoints import parse_process_endpoint
+    from ftray.owner.shell.core import get_core
 
     core = get_core()
     socket = parse_process_endpoint(core.runtime.endpoint).socket.partition(":")[2]
@@ -498,7 +498,7 @@ def _begin(
     else:
         _reject_node_options(address, new_node)
     try:
-        from ftray.api.startup.init_arguments import check_environment, check_new_node, node_spec
+        from ftray.driver.init_arguments import check_environment, check_new_node, node_spec
 
         if runtime_env is not None:
             runtime_env = check_environment(runtime_env)
@@ -507,12 +507,12 @@ def _begin(
             _node.begin({**node_spec(new_node, system_config), **fields})
         found = None if own_cluster else _find(str(address))
         if not own_cluster and found is None:
-            from ftray.api.startup.driver_node import driver_node_spec
+            from ftray.driver.driver_node import driver_node_spec
 
             spec = driver_node_spec(str(address), os.environ)
             _node = NodeProcess(own_session=False)
             _node.begin(spec)
-        joining = load(*PRELOADED, "ftray.api.startup.joining")
+        joining = load(*PRELOADED, "ftray.driver.joining")
         info = _ready(_node, None if own_cluster else address) if _node is not None else dict(found or {})
         traced = _trace_files(trace, info["session_dir"])
         core, printer = joining.join(
@@ -525,7 +525,7 @@ def _begin(
         raise
     _session = Session(core, info, printer, traced)
     atexit.register(shutdown)
-    load("ftray.api.startup.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
+    load("ftray.driver.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
     if "include_dashboard" in fields and "dashboard_url" in info:
         print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
     return _session
@@ -564,12 +564,12 @@ def _begin_client(
 ) -> Session:
     global _session
     if runtime_env is not None:
-        runtime_env = load("ftray.api.startup.init_arguments").check_environment(runtime_env)
-    client = load("ftray.client.program.session")
+        runtime_env = load("ftray.driver.init_arguments").check_environment(runtime_env)
+    client = load("ftray.operations.client.program.session")
     core, info = client.connect(address, namespace, log_to_driver, runtime_env, system_config or {})
     _session = Session(core, info, core.printer)
     atexit.register(shutdown)
-    load("ftray.api.startup.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
+    load("ftray.driver.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
     return _session
 
 
@@ -581,7 +581,7 @@ def _apply_environment(address: str | None, new_node: Mapping[str, Any]) -> tupl
     if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
         address = os.environ.get("FTRAY_ADDRESS") or address
         if "FTRAY_JOB" in os.environ and address not in (None, "local"):
-            load("ftray.api.startup.settings_warnings").warn_of_node_in_job(new_node)
+            load("ftray.driver.settings_warnings").warn_of_node_in_job(new_node)
             new_node = {}
     return address, new_node
 
@@ -617,8 +617,8 @@ def _start_session(
     if address not in (None, "local"):
         raise ValueError(f"local_mode=True runs everything in this process, but address={address!r} joins a session")
     require_linux("local mode")
-    from ftray.api.local import session as local
-    from ftray.api.startup.init_arguments import check_environment, check_new_node
+    from ftray.driver.init_arguments import check_environment, check_new_node
+    from ftray.driver.local import session as local
 
     check_new_node(new_node)
     if runtime_env is not None:
@@ -627,7 +627,7 @@ def _start_session(
     _session = Session(core, info, None)
     atexit.register(shutdown)
     if checkpoint_dir:
-        from ftray.checkpoints.api.functions import begin
+        from ftray.features.checkpoints.api.functions import begin
 
         try:
             begin(core, checkpoint_dir)
@@ -649,7 +649,7 @@ def _ready(node: NodeProcess, joins: str | None) -> dict[str, Any]:
     try:
         return node.ready(START_TIMEOUT_S)
     except NotStartedError as error:
-        from ftray.api.startup.driver_node import join_error
+        from ftray.driver.driver_node import join_error
         from ftray.exceptions import FtrayError
 
         if joins is not None:
@@ -659,11 +659,11 @@ def _ready(node: NodeProcess, joins: str | None) -> dict[str, Any]:
 
 def _without_url(address: str) -> str:
     """The address of the cluster, if this one is the URL of its dashboard."""
-    from ftray.session.addresses import address_of, is_url
+    from ftray.raylet.session.addresses import address_of, is_url
 
     if not is_url(address):
         return address
-    from ftray.admin.locating import locate
+    from ftray.operations.admin.locating import locate
 
     cluster = locate(address)
     return address_of(cluster.session or {"gcs_endpoints": cluster.heads})
@@ -672,9 +672,9 @@ def _without_url(address: str) -> str:
 def _find(address: str) -> dict[str, Any] | None:
     """The node to join on this machine; None if the program needs a private one."""
     from ftray.exceptions import ClusterNotFoundError
-    from ftray.session.addresses import AUTO, names_heads, node_to_join, sessions_at
-    from ftray.session.dir_lock import State
-    from ftray.session.folders import default_root
+    from ftray.raylet.session.addresses import AUTO, names_heads, node_to_join, sessions_at
+    from ftray.raylet.session.dir_lock import State
+    from ftray.raylet.session.folders import default_root
 
     root = os.environ.get("FTRAY_SESSION_ROOT") or default_root()
     sessions = sessions_at(address, root, orphans=False)
@@ -695,7 +695,7 @@ def _find(address: str) -> dict[str, Any] | None:
         )
     info = node_to_join(address, sessions, root)
     if os.environ.get("FTRAY_TOKEN"):
-        from ftray.api.startup.joining import checked_token
+        from ftray.driver.joining import checked_token
 
         info["token"] = checked_token(info["session_dir"])
     return info
@@ -717,8 +717,8 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
         if session is None:
             return
         atexit.unregister(shutdown)
-        from ftray.api.startup import job_outcome
-        from ftray.api.startup.joining import leave
+        from ftray.driver import job_outcome
+        from ftray.driver.joining import leave
 
         try:
             core = session._ftray_core
@@ -727,7 +727,7 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
             warns = failure is None and isinstance(sys.exception(), SystemExit | None) and not core.runtime.closed
             if core.is_client:
                 if warns:
-                    from ftray.api.startup.unfinished_work import warn_client
+                    from ftray.driver.unfinished_work import warn_client
 
                     core.runtime.tell(warn_client, core.functions.internal_names)
                 core.leave(failure)
@@ -738,7 +738,7 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
                     left = core.tasks_left()
                 leave(core, node_ends=cluster_ends, failure=failure)
                 if warns and (left := left + core.raylet.tasks_left):
-                    from ftray.api.startup.unfinished_work import warn_of_unfinished
+                    from ftray.driver.unfinished_work import warn_of_unfinished
 
                     warn_of_unfinished(left, core.functions.internal_names, cluster_ends)
         finally:
@@ -756,7 +756,7 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
 def _warn_of_cut_off(node: NodeProcess) -> None:
     import logging
 
-    from ftray.wire.exit_limit import CUT_OFF, CUT_OFF_CODE
+    from ftray.base.wire.exit_limit import CUT_OFF, CUT_OFF_CODE
 
     if node.process.returncode == CUT_OFF_CODE:
         logging.getLogger("ftray").warning(CUT_OFF)

@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from ftray.api.job_config import with_variable
-from ftray.api.startup.init_types import warn_ignored
+from ftray.driver.init_types import warn_ignored
 from ftray.exceptions import UsageValueError
+from ftray.owner.shell.core import core_or_none
 from ftray.runtime_env import HOOKS_VARIABLE
-from ftray.worker.core import core_or_none
 
 VARIABLE = "FTRAY_LOGGING_CONFIG"
 HOOK = f"{__name__}.configure_worker"

@@ -1,6 +1,6 @@
 """`put`, `get`, `wait`.
 
-Role: argument checks around `worker/objects/access.py`.
+Role: argument checks around `owner/shell/objects/access.py`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from ftray.api.calls.copies import check_nodes, keep_put
 from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
+from ftray.base.serialization.codec import as_cached, serialize
+from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.serialization.codec import as_cached, serialize
-from ftray.wire.user_signals import deferred
-from ftray.worker.core import process
-from ftray.worker.objects.refs import ObjectRef as ObjectRef
-from ftray.worker.objects.refs import check_current
-from ftray.worker.runtime.interrupts import deliver_after_pickling, deliver_signals
+from ftray.owner.shell.core import process
+from ftray.owner.shell.objects.refs import ObjectRef as ObjectRef
+from ftray.owner.shell.objects.refs import check_current
+from ftray.owner.shell.runtime.interrupts import deliver_after_pickling, deliver_signals
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Exactly, Untyped

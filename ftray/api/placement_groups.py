@@ -1,7 +1,7 @@
 """Placement groups: resources on several nodes, reserved atomically. Names and arguments match Ray's.
 
 Role: the API; the GCS and the nodes do the rest. `ready` and `wait` use the group's record, which this process watches
-(`worker/submission/placement_groups.py`).
+(`owner/shell/submission/placement_groups.py`).
 """
 
 from __future__ import annotations
@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.cluster.restarts import free_group_name
 from ftray.api.entry import get_core, running_core
-from ftray.api.startup.init_types import warn_ignored
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
+from ftray.base import system
+from ftray.base.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
+from ftray.base.serialization.codec import serialize
+from ftray.base.wire.placement import LabelRule
+from ftray.driver.init_types import warn_ignored
 from ftray.exceptions import (
     FtrayError,
     GetTimeoutError,
@@ -27,13 +30,10 @@ from ftray.exceptions import (
 from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
-from ftray.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
-from ftray.ownership.objects import PENDING
-from ftray.scheduling.resources import MEMORY, ResourceSet, whole_bytes
-from ftray.serialization.codec import serialize
-from ftray.wire.placement import LabelRule
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.raylet.scheduling.resources import MEMORY, ResourceSet, whole_bytes
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 

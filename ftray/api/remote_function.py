@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
 
-from ftray import system
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.copies import check_nodes
 from ftray.api.calls.fallbacks import with_fallback
@@ -27,23 +26,24 @@ from ftray.api.calls.versions import Snapshot
 from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
+from ftray.base import system
+from ftray.base.ids import GROUP_ID_BYTES, INDEX0, return_ids
+from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
+from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError, UsageTypeError, also
-from ftray.ids import GROUP_ID_BYTES, INDEX0, return_ids
-from ftray.tasks.dispatch import ClassQueue
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
-from ftray.wire.user_signals import deferred
-from ftray.worker.core import Core, core_or_none, process
+from ftray.owner.shell.core import Core, core_or_none, process
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.interrupts import deliver_after_pickling
+from ftray.owner.tasks.dispatch import ClassQueue
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.execution.variables import CHANGES
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.interrupts import deliver_after_pickling
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
     from ftray.api.calls.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
     from ftray.api.graphs import FunctionNode
-    from ftray.checkpoints.api.functions import Submitter
+    from ftray.features.checkpoints.api.functions import Submitter
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class"))
 """Attributes of a remote function that are set late."""
@@ -159,7 +159,7 @@ class RemoteFunction(Runs[F]):
         may_slice = is_plain and config.pack_returns and num_returns >= SLICES_MIN
         environment = core.runtime.environment
         if self._options.get("runtime_env"):
-            from ftray.api.startup.packaging import environment_of
+            from ftray.driver.packaging import environment_of
 
             environment = environment_of(core, self._options["runtime_env"])
         self._ftray_class = _scheduling_class(core, info.name, placing, environment, retriable)
@@ -203,7 +203,7 @@ class RemoteFunction(Runs[F]):
             return self._ftray_export(core)
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
-            from ftray.checkpoints.api.functions import bind
+            from ftray.features.checkpoints.api.functions import bind
 
             checkpointing = bind(core, self._function, self._options, snapshot.of_checkpoints, RemoteFunction)
         try:
@@ -311,7 +311,7 @@ class RemoteFunction(Runs[F]):
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._options
         if options.get("runtime_env"):
-            from ftray.api.startup.packaging import portable
+            from ftray.driver.packaging import portable
 
             options = portable(options, core_or_none())
         return RemoteFunction, (self._function, options)

@@ -9,11 +9,11 @@ from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.api.strategies import rules_of_selector
 from ftray.autoscaler.records import REQUEST_KEY, RequestedBundle, ResourceRequest, encode
+from ftray.base.wire.placement import LabelRule
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import AUTOSCALER
-from ftray.scheduling.resources import parse_resources
-from ftray.wire.placement import LabelRule
+from ftray.raylet.scheduling.resources import parse_resources
 
 SHAPES_MAX = 1_000
 COUNT_MAX = 10**9

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
+from ftray.base.wire.placement import ABSENT, EXISTS, IN, NOT_IN, LabelRule
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.wire.placement import ABSENT, EXISTS, IN, NOT_IN, LabelRule
 
 if TYPE_CHECKING:
     from ftray.api.placement_groups import PlacementGroup

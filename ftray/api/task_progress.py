@@ -17,17 +17,17 @@ from typing import Any
 
 import msgspec
 
-from ftray import system
 from ftray.api.calls.progress_client import KeeperClient, KeeperError, LocalClient
 from ftray.api.calls.progress_sites import is_in_loop, place_of
 from ftray.api.entry import running_core
-from ftray.checkpoints import class_ids
+from ftray.base import system
+from ftray.base.serialization.codec import deserialize, dump_inband, serialize
 from ftray.exceptions import ProgressError, SerializationError
-from ftray.serialization.codec import deserialize, dump_inband, serialize
-from ftray.tasks.progress_values import NO_KEY, Values
-from ftray.worker.core import Core
-from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.user_calls import current_call
+from ftray.features.checkpoints import class_ids
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.runtime.context import TaskContext, current_task
+from ftray.owner.shell.runtime.user_calls import current_call
+from ftray.owner.tasks.progress_values import NO_KEY, Values
 
 BYTES_MAX = 2 << 30
 KEY_CHARS_MAX = 4096

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ftray.api.entry import running_core
-from ftray.private_files import private_opener
+from ftray.base.private_files import private_opener
 
 log = logging.getLogger("ftray")
 
@@ -22,9 +22,9 @@ def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
     Logs a warning for each node that does not respond. Raises NotInitializedError, FtrayError if none does, and OSError
     if the file cannot be written.
     """
-    from ftray.admin.nodes import describe_unanswered
-    from ftray.admin.state import ClusterState
     from ftray.api.cluster.admin_access import session_connection
+    from ftray.operations.admin.nodes import describe_unanswered
+    from ftray.operations.admin.state import ClusterState
 
     with session_connection(running_core()) as connection:
         answer = ClusterState(connection).timeline()

@@ -19,16 +19,16 @@ from msgspec import inspect
 from ftray.autoscaler import providers
 from ftray.autoscaler.spec import ClusterSpec, FilePath, MovedActors, NodeType
 from ftray.autoscaler.ssh_hosts import Host, HostSettings, SshCluster, SshTable
+from ftray.base.user_input.files import Path, UserFileError, error_at, suggest_names
+from ftray.base.user_input.sizes import parse_size
+from ftray.base.user_input.toml import TomlDocument
+from ftray.base.wire.endpoints import split_advertised
+from ftray.base.wire.placement import NODE_ID_LABELS
+from ftray.base.wire.text import is_text
 from ftray.exceptions import FtrayError
-from ftray.memory.logic.victims import STORE_BYTES_MIN
-from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
-from ftray.session.spec import SpecError, endpoints_of
-from ftray.user_input.files import Path, UserFileError, error_at, suggest_names
-from ftray.user_input.sizes import parse_size
-from ftray.user_input.toml import TomlDocument
-from ftray.wire.endpoints import split_advertised
-from ftray.wire.placement import NODE_ID_LABELS
-from ftray.wire.text import is_text
+from ftray.raylet.memory.logic.victims import STORE_BYTES_MIN
+from ftray.raylet.scheduling.resources import CPU, GPU, MEMORY, parse_resources
+from ftray.raylet.session.spec import SpecError, endpoints_of
 
 T = TypeVar("T", bound=msgspec.Struct)
 

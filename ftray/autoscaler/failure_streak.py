@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from math import inf
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
 
 
 class FailureStreak:

@@ -27,7 +27,7 @@ from ftray.autoscaler.failure_streak import FailureStreak
 from ftray.autoscaler.provider import Failure, Machine, MachineState, ProviderError
 from ftray.autoscaler.records import LaunchRecord, Phase
 from ftray.autoscaler.spec import NodeType
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
 from ftray.gcs.state.tables import NodeRecord, NodeState
 
 CALLS_MAX = 8

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base.wire.placement import TYPE_LABEL, Where, labels_of
 from ftray.gcs.state.placement import UNITS, to_units
-from ftray.wire.placement import TYPE_LABEL, Where, labels_of
 
 TASK = "task"
 ACTOR = "actor"

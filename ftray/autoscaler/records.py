@@ -13,12 +13,12 @@ from typing import TypeVar
 import msgspec
 
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base.wire.placement import LAUNCH_LABEL as LAUNCH_LABEL
+from ftray.base.wire.placement import TYPE_LABEL as TYPE_LABEL
+from ftray.base.wire.placement import LabelRule
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
 from ftray.gcs.state.tables import KvRecord
-from ftray.wire.placement import LAUNCH_LABEL as LAUNCH_LABEL
-from ftray.wire.placement import TYPE_LABEL as TYPE_LABEL
-from ftray.wire.placement import LabelRule
 
 SPEC_KEY = AUTOSCALER_SPEC_KEY
 REQUEST_KEY = b"request"

@@ -25,8 +25,8 @@ from ftray.autoscaler.provider import Launch
 from ftray.autoscaler.records import LaunchRecord, Phase, StoredSpec
 from ftray.autoscaler.status import Decision, DemandStatus, LaunchStatus, Status, TypeStatus
 from ftray.autoscaler.survey import Survey
-from ftray.wire.placement import LAUNCH_LABEL
-from ftray.wire.usage import Launchable
+from ftray.base.wire.placement import LAUNCH_LABEL
+from ftray.base.wire.usage import Launchable
 
 CONFIRM_MS = 100.0
 MAKE_WAY_MS = 1_000.0

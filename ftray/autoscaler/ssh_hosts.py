@@ -1,4 +1,4 @@
-"""The table `[ssh]` of a cluster file, which lists machines that exist already. `ftray/ssh/` acts on it.
+"""The table `[ssh]` of a cluster file, which lists machines that exist already. `ftray/operations/ssh/` acts on it.
 
 Role: logic. The checks raise ValueError with the name of the key, from which `cluster_file.py` finds the line.
 """

@@ -12,6 +12,9 @@ from dataclasses import dataclass, field
 
 from ftray.autoscaler.planner import ACTOR, GROUP, REQUEST, TASK, Bin, Demand, Need
 from ftray.autoscaler.records import ResourceRequest
+from ftray.base.ids import group_among
+from ftray.base.wire.placement import LAUNCH_LABEL, Where, is_driver_node, labels_of
+from ftray.base.wire.usage import Launchable, NodeUsage, Resting
 from ftray.gcs.state.durable_actors import is_durable
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING, restarts_left, waits_for_node
 from ftray.gcs.state.lost_resources import bare_heads, off_heads
@@ -27,9 +30,6 @@ from ftray.gcs.state.tables import (
     NodeState,
     Strategy,
 )
-from ftray.ids import group_among
-from ftray.wire.placement import LAUNCH_LABEL, Where, is_driver_node, labels_of
-from ftray.wire.usage import Launchable, NodeUsage, Resting
 
 
 @dataclass(slots=True)

@@ -16,15 +16,15 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 from ftray.chaos.control import connect
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.suite import Suite
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.exceptions import FtrayError
-from ftray.session import scratch
-from ftray.session.addresses import sessions_at
-from ftray.session.folders import default_root
-from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
+from ftray.raylet.session import scratch
+from ftray.raylet.session.addresses import sessions_at
+from ftray.raylet.session.folders import default_root
 
 ANSWER_S = 10.0
 STORE_BYTES = 128 << 20

@@ -21,12 +21,12 @@ from typing import IO, NamedTuple
 
 import click
 
+from ftray.base.private_files import make_private_folder
+from ftray.base.user_input.files import suggest_names
 from ftray.chaos.record import EXIT_CODES
 from ftray.chaos.suites import names, read_named
-from ftray.private_files import make_private_folder
-from ftray.session import signals
-from ftray.session.machine import usable_cpus
-from ftray.user_input.files import suggest_names
+from ftray.raylet.session import signals
+from ftray.raylet.session.machine import usable_cpus
 
 POLL_S = 0.1
 OUTCOMES = {code: outcome for outcome, code in EXIT_CODES.items()}

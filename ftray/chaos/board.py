@@ -19,7 +19,7 @@ import threading
 
 import msgspec
 
-from ftray.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replacing, write_all
 from ftray.chaos.conditions import Condition, Conditions
 
 _BYTES = 8

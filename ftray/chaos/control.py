@@ -15,13 +15,13 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.chaos.record import Death
 from ftray.chaos.trace import clock_ms
 from ftray.exceptions import DeathCause, GcsUnavailableError
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut
 from ftray.gcs.state.namespaces import CHAOS_PROBE
 from ftray.gcs.state.tables import ActorRecord, Change, NodeRecord, NodeState, Table, WorkerFailureRecord
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.raylet.leasing.leases import OWNER_GONE
 
 PERIOD_S = 0.02

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 
 def held() -> list[str]:

@@ -27,6 +27,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from ftray import VERSION
+from ftray.base.wire.domains import MARKET_LABEL, SPOT
 from ftray.chaos import final_checks, harness_errors, judging, machines, node_leaks, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
@@ -43,9 +44,8 @@ from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.chaos.workloads import JOB_NODE_LABELS
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock, scratch, signals
-from ftray.session.machine import usable_cpus
-from ftray.wire.domains import MARKET_LABEL, SPOT
+from ftray.raylet.session import dir_lock, scratch, signals
+from ftray.raylet.session.machine import usable_cpus
 
 STEP_S = 0.005
 SAMPLE_MS = 100.0

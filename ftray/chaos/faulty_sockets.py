@@ -1,6 +1,6 @@
 """Sockets and epoll objects that emulate the cuts, delay and loss published on the board (`board.py`).
 
-Role: shell, in the processes of a cluster under test. `layer.py` supplies them through `ftray.system`. Only TCP is
+Role: shell, in the processes of a cluster under test. `layer.py` supplies them through `ftray.base.system`. Only TCP is
 affected.
 
 - *cut*: writes are buffered and nothing is read, not even EOF. New connections hang. Connections with a

@@ -39,7 +39,7 @@ def hosting(start: Callable[[], Cluster]) -> Iterator[Cluster]:
         os.environ.update(cluster.environ, FTRAY_FORCED_ADDRESS=home)
 
         def on_init(new_node: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
-            from ftray.api.startup.init_arguments import check_new_node
+            from ftray.driver.init_arguments import check_new_node
 
             check_new_node(new_node)
             if any(new_node[name] for name in ("num_cpus", "num_gpus", "resources")):

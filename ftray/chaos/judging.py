@@ -10,9 +10,9 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from ftray.base.config import config_from
 from ftray.chaos.record import OVER, Check, Diagnosis, Fault, Run
 from ftray.chaos.suite import Suite
-from ftray.config import config_from
 
 SHOWN_MAX = 10
 WHAT_CHARS_MAX = 300

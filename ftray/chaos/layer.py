@@ -3,8 +3,8 @@
 Role: shell, in the processes of a cluster under test. A node calls `install` before it creates anything
 (`NodeSpec.hooks`), so its workers inherit it. The harness's drivers call it themselves.
 
-The layer supplies its own versions of a few names of `ftray.system`, so the runtime knows nothing of it. Members then
-behave as if on separate machines: no process uses another node's Unix socket or shared memory, and TCP connections
+The layer supplies its own versions of a few names of `ftray.base.system`, so the runtime knows nothing of it. Members
+then behave as if on separate machines: no process uses another node's Unix socket or shared memory, and TCP connections
 between them are subject to faults (`faulty_sockets.py`). Processes without the layer are unaffected.
 
 Rejected: proxying all connections through the harness (it would see neither the caller nor a connection that the kernel
@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.chaos.board import Reader
 from ftray.chaos.faulty_sockets import FaultyEpoll, FaultyNetwork
 

@@ -19,7 +19,7 @@ from ftray.chaos.board import Board
 from ftray.chaos.conditions import Condition, Conditions, PathState
 from ftray.chaos.machines import Machines, why_no_firewall
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 
 class NamespaceBoard(Board):

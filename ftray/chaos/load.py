@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from collections import deque
 
-from ftray import system
+from ftray.base import system
 
 KEPT_MS = 30_000.0
 

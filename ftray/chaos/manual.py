@@ -20,7 +20,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 
-from ftray import system
+from ftray.base import system
+from ftray.base.user_input.files import suggest_names
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.faults import ACTIONS, REAL, FaultKind, targets_of
 from ftray.chaos.injector import Injection, NoVictimError
@@ -29,7 +30,6 @@ from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.user_input.files import suggest_names
 
 WITHIN_S = 20.0
 POLL_S = 0.005

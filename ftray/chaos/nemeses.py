@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ftray.base.wire.node_queries import GetNode
 from ftray.chaos import injector, network, resource_faults
 from ftray.chaos.faults import NETWORK_ACTIONS, FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError, Recovered, Victim
@@ -21,7 +22,6 @@ from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import NodeProcess
 from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import ActorState
-from ftray.wire.node_queries import GetNode
 
 CLEANED_MS = 20_000.0
 POLL_S = 0.005

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from ftray.base.wire.node_queries import GetStatus
 from ftray.chaos.conditions import Condition
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.firewall import ICMP_ERRORS
@@ -19,7 +20,6 @@ from ftray.chaos.injector import Injection, Victim, board_of, other_nodes, tasks
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import NodeProcess
-from ftray.wire.node_queries import GetStatus
 
 DELAY_MS = 50.0
 LOSS_RATE = 0.1

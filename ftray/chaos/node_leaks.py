@@ -9,11 +9,11 @@ import mmap
 import os
 from pathlib import Path
 
+from ftray.base.wire.node_queries import GetMemory, GetNode, ListActorStates
 from ftray.chaos.judging import Usage
 from ftray.chaos.target import FaultContext
 from ftray.exceptions import CHAOS_VARIABLE
-from ftray.session import dir_lock
-from ftray.wire.node_queries import GetMemory, GetNode, ListActorStates
+from ftray.raylet.session import dir_lock
 
 MARK = CHAOS_VARIABLE
 """An environment variable that all processes of a run have."""

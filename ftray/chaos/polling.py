@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from ftray import system
+from ftray.base import system
 
 POLL_S = 0.02
 

@@ -26,7 +26,7 @@ import msgspec
 from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import WORKLOADS
-from ftray.session.spec import run_hooks
+from ftray.raylet.session.spec import run_hooks
 
 HELD_S = 10.0
 """How long references and tasks may remain after the last round."""

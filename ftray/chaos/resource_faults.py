@@ -21,7 +21,7 @@ from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.journal import HEADS_JOURNAL_NAME
 from ftray.gcs.state.errors import JournalCorruptError
-from ftray.session.spec import SpecError
+from ftray.raylet.session.spec import SpecError
 
 STORE_SHARE = 0.6
 """The fraction of a node's object store to fill."""

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftray.base.config import Config, config_from
+from ftray.base.user_input.files import Path, UserFileError, error_at, suggest_names
+from ftray.base.user_input.toml import TomlDocument
 from ftray.chaos.faults import ACTIONS, REAL, Fault, FaultKind, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
-from ftray.config import Config, config_from
-from ftray.scheduling.resources import CPU, GPU, parse_resources
-from ftray.user_input.files import Path, UserFileError, error_at, suggest_names
-from ftray.user_input.toml import TomlDocument
+from ftray.raylet.scheduling.resources import CPU, GPU, parse_resources
 
 if TYPE_CHECKING:
     from random import Random

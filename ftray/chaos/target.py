@@ -16,6 +16,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from ftray.base.wire.node_queries import GetNode, StartDrain
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
@@ -24,10 +27,7 @@ from ftray.chaos.program import Driver
 from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 from ftray.exceptions import FtrayError
-from ftray.session import signals
-from ftray.wire.node_queries import GetNode, StartDrain
-from ftray.wire.queries import NodeQuery
-from ftray.wire.tool_client import ToolClient, ToolError
+from ftray.raylet.session import signals
 
 A = TypeVar("A")
 

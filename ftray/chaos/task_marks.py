@@ -13,12 +13,12 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
+from ftray.base.ids import TASK_ID_BYTES
+from ftray.base.wire.messages import PushActorTask, PushTask
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.harness_errors import guarded
 from ftray.chaos.trace import mark_resumed
-from ftray.ids import TASK_ID_BYTES
-from ftray.wire.messages import PushActorTask, PushTask
-from ftray.worker.runtime.observer import TaskObserver
+from ftray.owner.shell.runtime.observer import TaskObserver
 
 HOOK = "ftray.chaos.task_marks:install"
 _IDLE = bytes(TASK_ID_BYTES)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable
 
+from ftray.base.wire.text import visible
 from ftray.chaos import record
 from ftray.chaos.record import Event, Run
 from ftray.chaos.report.figures import rates
-from ftray.wire.text import visible
 
 PHASES = record.PHASES | {"faults": "fault injection starts"}
 SPARKS = "▁▂▃▄▅▆▇█"

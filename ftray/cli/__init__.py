@@ -18,7 +18,7 @@ from typing import Any
 import click
 
 from ftray import VERSION
-from ftray.portability.platforms import IS_LINUX
+from ftray.base.portability.platforms import IS_LINUX
 
 EXIT_CODES = """\b
 Exit codes:
@@ -162,6 +162,6 @@ def main() -> None:
       ftray status
       ftray stop                              # on each machine
     """
-    from ftray.wire.text import colours_wanted
+    from ftray.base.wire.text import colours_wanted
 
     click.get_current_context().color = colours_wanted(os.environ)

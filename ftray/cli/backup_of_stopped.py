@@ -17,11 +17,9 @@ from typing import Any
 
 import msgspec
 
-from ftray.admin.backup import states_to_back_up, without_tokens
-from ftray.admin.backup_file import Backup, write_backup
-from ftray.durable.replication import file_format
-from ftray.durable.replication.copies import Copy, is_current
-from ftray.durable.replication.parts import join
+from ftray.features.durable.replication import file_format
+from ftray.features.durable.replication.copies import Copy, is_current
+from ftray.features.durable.replication.parts import join
 from ftray.gcs.files import OS_FILES
 from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal, stored_header
 from ftray.gcs.raft.leading import decode_entry
@@ -32,6 +30,8 @@ from ftray.gcs.replica import JOURNAL_NAME, SingleReplica
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.errors import BackupError, GcsError
 from ftray.gcs.state.state import GcsState
+from ftray.operations.admin.backup import states_to_back_up, without_tokens
+from ftray.operations.admin.backup_file import Backup, write_backup
 
 
 def back_up_directories(directories: Sequence[Path], path: str, release: str) -> dict[str, Any]:

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, on_cluster
-from ftray.wire.text import visible
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -39,7 +39,7 @@ def command(connect: Connect, task_id: str, force: bool) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actions import cancel_task
+    from ftray.operations.admin.actions import cancel_task
 
     with connect(f"Cancel the task {task_id!r}") as connection:
         return cancel_task(connection, task_id, force)

@@ -14,11 +14,11 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
+from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
 from ftray.cli.options import F, Folder, prints_answer
 from ftray.cli.output import USAGE, Failure, warn
 from ftray.exceptions import TlsError
-from ftray.wire.text import visible
-from ftray.wire.tls_setting import TLS_DIR_VARIABLE
 
 DAYS_MAX = 36_500
 
@@ -102,7 +102,7 @@ def create(folder: str, hosts: tuple[str, ...], days: int, ca_key: str | None) -
     DIR gets ca.crt, tls.crt and tls.key: copy it to every machine. The CA's key, which only renewals need, is written
     beside it. No file is overwritten.
     """
-    from ftray.admin import certificates
+    from ftray.operations.admin import certificates
 
     with _explained(folder):
         certificates.create(folder, hosts, days, ca_key)
@@ -118,7 +118,7 @@ def renew(folder: str, hosts: tuple[str, ...], days: int, ca_key: str | None) ->
 
     It keeps its key and names; --host adds names. Running nodes use the new file for new connections.
     """
-    from ftray.admin import certificates
+    from ftray.operations.admin import certificates
 
     with _explained(folder):
         certificates.renew(folder, hosts, days, ca_key)
@@ -149,8 +149,8 @@ def _explained(folder: str) -> Iterator[None]:
 
 
 def _checked(folder: str) -> dict[str, Any]:
-    from ftray.admin.certificates import describe
-    from ftray.wire.tls_folder import TlsFolder
+    from ftray.base.wire.tls_folder import TlsFolder
+    from ftray.operations.admin.certificates import describe
 
     warning = TlsFolder(folder).expiry_warning(time.time())
     return {**describe(folder), **({"warning": warning} if warning else {})}

@@ -187,10 +187,10 @@ def run(
          fails without any fault
       3  interrupted by Ctrl-C or SIGTERM
     """
+    from ftray.base.wire.text import shown
     from ftray.chaos.record import EXIT_CODES, encode
     from ftray.chaos.report import files
     from ftray.chaos.terminal import Lines
-    from ftray.wire.text import shown
 
     if against is not None and not against.strip():  # for example, an unset shell variable
         raise click.BadParameter("it is empty", param_hint="--against")
@@ -286,8 +286,8 @@ def _progress_display(stack: contextlib.ExitStack) -> Watcher:
 
 def _write_report(done: Run, path: Path | None, default_name: str, as_json: bool) -> bool:
     """Writes the report if `--report` gave a path or the run failed. Returns False if that path cannot be written."""
+    from ftray.base.wire.text import visible
     from ftray.chaos.report import files
-    from ftray.wire.text import visible
 
     if path is None and done.outcome != "failed":
         return True
@@ -342,9 +342,9 @@ def _echo(text: str) -> None:
 def _suite(name: str, is_module: bool, started: bool) -> tuple[Suite, bool]:
     """The suite, and whether it is the default one for a program. `started`: whether the harness starts the cluster.
     Raises click.UsageError."""
+    from ftray.base.user_input.files import UserFileError, suggest_names
     from ftray.chaos import suites
     from ftray.chaos.suite import FILE_BYTES_MAX, ImpossibleError, WorkloadSpec, read
-    from ftray.user_input.files import UserFileError, suggest_names
 
     known = suites.names()
     if not is_module and name.strip().lower() in known:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
     """Loads a built-in model by case-insensitive name, or `module:Class`, also from the working directory."""
+    from ftray.base.user_input.files import suggest_names
     from ftray.chaos.checkers import models
-    from ftray.user_input.files import suggest_names
 
     module_name, _, name = value.rpartition(":")
     ours = {each.__name__: each for each in models.MODELS}
@@ -47,8 +47,8 @@ def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
 
 def _history(file: IO[bytes], model: Model) -> History:
     """Reads a history and validates it for the model. Raises click.UsageError with the location of an error."""
+    from ftray.base.user_input.files import UserFileError, text_of
     from ftray.chaos.checkers.history import History, HistoryError, MalformedLineError
-    from ftray.user_input.files import UserFileError, text_of
 
     try:
         lines = text_of(file.read()).split("\n")
@@ -87,9 +87,9 @@ def command(files: tuple[IO[bytes], ...], model: Model, steps_max: int | None, a
       1  not linearizable, or the budget ran out
       2  usage error or invalid history
     """
+    from ftray.base.wire.text import shown
     from ftray.chaos.checkers.history import HistoryError, merged
     from ftray.chaos.checkers.linearizability import STEPS_MAX, check
-    from ftray.wire.text import shown
 
     try:
         report = check(merged([_history(file, model) for file in files]), model, steps_max=steps_max or STEPS_MAX)

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.options import prints_answer
 from ftray.cli.tables import Rows, console, date_time, size
-from ftray.wire.text import visible
 
 
 def _not_empty(context: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -109,8 +109,8 @@ def list_command(directory: str) -> dict[str, Any]:
       1  the directory cannot be read
       2  usage error
     """
-    from ftray.checkpoints.catalog import list_checkpoints
-    from ftray.checkpoints.locations import open_storage
+    from ftray.features.checkpoints.catalog import list_checkpoints
+    from ftray.features.checkpoints.locations import open_storage
 
     return list_checkpoints(open_storage(directory))
 
@@ -139,8 +139,8 @@ def prune_command(directory: str, dry_run: bool, assume_ended: bool) -> dict[str
       1  not confirmed; a job may be using the directory; or it cannot be read or changed
       2  usage error
     """
-    from ftray.checkpoints.locations import open_storage
-    from ftray.checkpoints.pruning import prune_checkpoints
+    from ftray.features.checkpoints.locations import open_storage
+    from ftray.features.checkpoints.pruning import prune_checkpoints
 
     return prune_checkpoints(open_storage(directory), dry_run, _confirm_pruning, assume_ended)
 
@@ -172,8 +172,8 @@ def delete_command(directory: str, functions: tuple[str, ...]) -> dict[str, Any]
       1  not confirmed; a file cannot be deleted; or the directory has no such function
       2  usage error
     """
-    from ftray.checkpoints.catalog import delete_checkpoints
-    from ftray.checkpoints.locations import open_storage
+    from ftray.features.checkpoints.catalog import delete_checkpoints
+    from ftray.features.checkpoints.locations import open_storage
 
     names = [name.encode(errors="replace").decode() for name in functions]
     return delete_checkpoints(open_storage(directory), names, _confirm)

@@ -16,8 +16,8 @@ from typing import Any, TextIO, TypeVar
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.output import Failure
-from ftray.wire.text import visible
 
 INTERRUPTED = 130
 _YES = "ftray.yes"

@@ -12,7 +12,7 @@ import click
 
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
-from ftray.dashboard.credentials import TICKET_LIFETIME_S, Credentials
+from ftray.operations.dashboard.credentials import TICKET_LIFETIME_S, Credentials
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -44,8 +44,8 @@ def command(connect: Connect, viewer: bool) -> dict[str, Any]:
       1  no head runs a dashboard
       3  no cluster was found
     """
-    from ftray.admin.dashboards import find_dashboards
-    from ftray.admin.rotation import read_tokens
+    from ftray.operations.admin.dashboards import find_dashboards
+    from ftray.operations.admin.rotation import read_tokens
 
     with connect() as connection:
         found = find_dashboards(connection, cached=True)

@@ -16,9 +16,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import OK, Failure, fail, finish
-from ftray.wire.text import visible
 
 ASK = b"\x05"
 ATTACH = b"attach\n"

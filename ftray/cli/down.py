@@ -14,13 +14,11 @@ from typing import Any
 
 import click
 
-from ftray.admin.actions import announce_stop
-from ftray.admin.autoscaling import drain_machines_with_files, read_spec, remove_machines
-from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ProviderError
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.teardown import TIMEOUT_S, terminate_all
+from ftray.base.wire.text import visible
 from ftray.cli import up_heads, up_record, up_ssh
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.find import address_variable, cluster_id_at, connect, heads_in, names_cluster, origin_of
@@ -30,12 +28,14 @@ from ftray.cli.output import NOT_FOUND, USAGE, Failure, warn
 from ftray.cli.up import read_file, record_of, with_certificates
 from ftray.cli.up_record import Record
 from ftray.exceptions import FtrayError, GcsUnavailableError
-from ftray.session.addresses import AUTO
-from ftray.session.folders import clean_ended_sessions, default_root
-from ftray.session.job_folder_store import kept_folders
-from ftray.session.scratch import job_files_root
-from ftray.ssh.record import recorded_names
-from ftray.wire.text import visible
+from ftray.operations.admin.actions import announce_stop
+from ftray.operations.admin.autoscaling import drain_machines_with_files, read_spec, remove_machines
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.ssh.record import recorded_names
+from ftray.raylet.session.addresses import AUTO
+from ftray.raylet.session.folders import clean_ended_sessions, default_root
+from ftray.raylet.session.job_folder_store import kept_folders
+from ftray.raylet.session.scratch import job_files_root
 
 HEADS_TIMEOUT_S = 5.0
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.node_queries import StartDrain, WatchDrain
+from ftray.base.wire.text import visible
+from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, Finite, on_cluster
 from ftray.cli.output import Failure, tell
 from ftray.exceptions import FtrayError
-from ftray.wire.node_queries import StartDrain, WatchDrain
-from ftray.wire.text import visible
-from ftray.wire.tool_client import ToolClient, ToolError
 
 DEADLINE_S = 300.0
 ASK_TIMEOUT_S = 15.0
@@ -68,9 +68,9 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
       2  usage error
       3  no cluster was found
     """
+    from ftray.base.wire.tls_setting import tls_dir_of
     from ftray.gcs.state.rows import is_listed, node_row
     from ftray.gcs.state.tables import Table
-    from ftray.wire.tls_setting import tls_dir_of
 
     with connect(f"Drain and stop the node {node!r}") as connection:
         tables, leaderless = connection.read_tables([Table.NODES])
@@ -122,7 +122,7 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
 
 def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
     """Returns the live node with this name. Raises Failure."""
-    from ftray.admin.nodes import names_of_node
+    from ftray.operations.admin.nodes import names_of_node
 
     wanted = name.strip().removeprefix("tcp:").lower()
     if not wanted:

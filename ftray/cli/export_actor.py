@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
-from ftray.wire.text import visible
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -40,7 +40,7 @@ def command(connect: Connect, actor: str, file: str) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actor_states import find_durable, read_actor_state
+    from ftray.operations.admin.actor_states import find_durable, read_actor_state
     from ftray.util.actor_export import ActorExport
 
     with connect() as connection:

@@ -18,16 +18,16 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.locating import locate
+from ftray.base.wire.tokens import VIEWER_REFUSAL
 from ftray.cli.confirmation import confirm
 from ftray.cli.output import NOT_FOUND, USAGE, Failure, no_cluster, warn
 from ftray.exceptions import ClusterNotFoundError, FtrayError
-from ftray.session.addresses import AUTO, address_of, is_url, names_heads, sessions_at, started_by_cli
-from ftray.session.dir_lock import State
-from ftray.session.folders import default_root, find_sessions
-from ftray.session.spec import endpoints_of
-from ftray.wire.tokens import VIEWER_REFUSAL
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.raylet.session.addresses import AUTO, address_of, is_url, names_heads, sessions_at, started_by_cli
+from ftray.raylet.session.dir_lock import State
+from ftray.raylet.session.folders import default_root, find_sessions
+from ftray.raylet.session.spec import endpoints_of
 
 IDENTIFY_TIMEOUT_S = 3.0
 

@@ -9,7 +9,7 @@ import zlib
 from html import escape
 from typing import Any
 
-from ftray.wire.text import visible
+from ftray.base.wire.text import visible
 
 WIDTH = 1200
 MARGIN = 10

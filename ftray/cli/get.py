@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.tables import show_caveats
-from ftray.wire.text import visible
 
 KINDS = ("task", "actor", "job", "node", "worker", "placement-group", "object")
 
@@ -48,8 +48,8 @@ def command(connect: Connect, kind: str, identifier: str) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actions import find
-    from ftray.admin.usage import ClusterUsage
+    from ftray.operations.admin.actions import find
+    from ftray.operations.admin.usage import ClusterUsage
 
     with connect() as connection:
         kind = kind.removesuffix("s") + "s"

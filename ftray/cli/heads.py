@@ -15,9 +15,12 @@ from typing import Any, TypeVar
 import click
 
 from ftray import VERSION
-from ftray.admin.backup import back_up, restore
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.heads import are_members_committed, heads_report, members_of, read_heads
+from ftray.base.ids import short_object
+from ftray.base.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
+from ftray.base.wire.messages import NO_CANDIDATE
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.tls_setting import tls_dir_of
+from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.cli.confirmation import will_ask, yes_option
 from ftray.cli.find import confirm_on, connect_to, find_cluster, heads_in
 from ftray.cli.kept_backups import new_backup_path, show_backup
@@ -27,12 +30,9 @@ from ftray.cli.output import NOT_FOUND, Failure, warn
 from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, TlsError
 from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.tables import Code
-from ftray.ids import short_object
-from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
-from ftray.wire.messages import NO_CANDIDATE
-from ftray.wire.queries import NodeQuery
-from ftray.wire.tls_setting import tls_dir_of
-from ftray.wire.tool_client import ToolClient, ToolError
+from ftray.operations.admin.backup import back_up, restore
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.heads import are_members_committed, heads_report, members_of, read_heads
 
 A = TypeVar("A")
 

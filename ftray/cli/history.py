@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.tables import Rows, console, date_time
-from ftray.history.costs import duration
-from ftray.wire.text import visible
+from ftray.gcs.history.costs import duration
 
 COLOURS = {"recovered": "green", "recovering": "yellow", "lost": "red", "warning": "yellow", "error": "red"}
 OUTCOMES = {"PENDING": "running", "RUNNING": "running", "SUCCEEDED": "finished", "STOPPED": "stopped"}
@@ -108,11 +108,11 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
       1  no head answers, or the token is wrong
       3  no cluster was found
     """
-    from ftray.admin.history import incidents, read_history, with_costs
-    from ftray.admin.job_outcomes import with_status
-    from ftray.admin.state import ClusterState
-    from ftray.history.incidents import outcomes_of_jobs
-    from ftray.wire.filters import LIMIT_MAX
+    from ftray.base.wire.filters import LIMIT_MAX
+    from ftray.gcs.history.incidents import outcomes_of_jobs
+    from ftray.operations.admin.history import incidents, read_history, with_costs
+    from ftray.operations.admin.job_outcomes import with_status
+    from ftray.operations.admin.state import ClusterState
 
     with connect() as connection:
         events = read_history(connection)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.text import plain, visible
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, yes_option
 from ftray.cli.job_access import confirmed, details_of, last_known, open_jobs, without_leader_wait
@@ -36,7 +37,6 @@ from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
 from ftray.cli.tables import date_time
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.submissions import GRACE_S_MAX
-from ftray.wire.text import plain, visible
 
 if TYPE_CHECKING:
     from ftray.job_submission import JobDetails, JobSubmissionClient
@@ -118,7 +118,7 @@ def _show_status(job: Answer) -> None:
     if job["message"] and job["status"] in ("PENDING", "RUNNING", "FAILED"):
         click.echo(plain(job["message"]))
     if job["cost"]:
-        from ftray.history.costs import describe_cost
+        from ftray.gcs.history.costs import describe_cost
 
         click.echo(f"Cost: {describe_cost(job['cost'])}")
 
@@ -181,7 +181,7 @@ def shell_command(words: tuple[str, ...]) -> str:
 
 def read_environment(path: str | None, text: str | None) -> dict[str, Any]:
     """The runtime environment in a YAML or JSON file, or in JSON text. Raises ValueError."""
-    from ftray.user_input.files import Document, text_of
+    from ftray.base.user_input.files import Document, text_of
 
     if path is not None and text is not None:
         raise ValueError("give either --runtime-env or --runtime-env-json, not both")
@@ -205,7 +205,7 @@ def read_environment(path: str | None, text: str | None) -> dict[str, Any]:
 
 
 def _yaml(text: str) -> Any:
-    from ftray.user_input.yaml_files import load_yaml
+    from ftray.base.user_input.yaml_files import load_yaml
 
     value = load_yaml(text)
     if isinstance(value, dict) and isinstance(value.get("env_vars"), dict):
@@ -340,7 +340,7 @@ def fetch(
     PATHS select files and folders in that directory. By default, the files are kept for a day after the job's end.
     Without PATHS, the command refuses more than 10 GiB. If any file is missing, it gets the others and fails.
     """
-    from ftray.jobs.fetching import IncompleteFetchError
+    from ftray.operations.jobs.fetching import IncompleteFetchError
 
     try:
         return connect().fetch_job_files(job_id, output or re.sub(r"[^\w-]", "_", job_id)[:60] + "-files", paths)
@@ -368,7 +368,7 @@ def stop(connect: Callable[[], JobSubmissionClient], job_id: str, grace_s: float
     SIGKILL sooner.
     """
     from ftray.job_submission import JobStatus
-    from ftray.session.folders import read_session
+    from ftray.raylet.session.folders import read_session
 
     with open_jobs(connect, f"Stop the job {job_id!r}") as jobs:
         job = jobs.get_job_info(job_id)
@@ -398,7 +398,7 @@ def _session_started_by(job: JobDetails) -> dict[str, Any] | None:
     import psutil
 
     from ftray.cli.find import local_sessions
-    from ftray.session.addresses import started_by_cli
+    from ftray.raylet.session.addresses import started_by_cli
 
     options = click.get_current_context().params
     if job.type != "DRIVER" or job.driver_info is None:

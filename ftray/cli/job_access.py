@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.filters import LIMIT_MAX
 from ftray.cli.confirmation import confirm
 from ftray.cli.output import Failure, warn
-from ftray.wire.filters import LIMIT_MAX
 
 if TYPE_CHECKING:
-    from ftray.admin.connection import ClusterConnection
     from ftray.job_submission import JobDetails, JobSubmissionClient
+    from ftray.operations.admin.connection import ClusterConnection
 
 HTTP_NOT_FOUND = 404
 
@@ -50,22 +50,22 @@ class _AtHeads:
         return not self._connection.read_tables([Table.NODES])[1]
 
     def rows(self) -> dict[str, Any]:
-        from ftray.admin.state import ClusterState
+        from ftray.operations.admin.state import ClusterState
 
         return ClusterState(self._connection).list("jobs", (), LIMIT_MAX)
 
     def get_job_info(self, job_id: str) -> JobDetails:
         import msgspec
 
-        from ftray.admin.jobs import JobTable, not_found
-        from ftray.jobs.details import JobDetails
+        from ftray.operations.admin.jobs import JobTable, not_found
+        from ftray.operations.jobs.details import JobDetails
 
         if (details := JobTable(self._connection).find(job_id)) is None:
             raise Failure(str(not_found(job_id)), "see `ftray job list`", status_code=HTTP_NOT_FOUND)
         return msgspec.convert(details, JobDetails)
 
     def stop_job(self, job_id: str, *, grace_s: float | None = None) -> bool:
-        from ftray.admin.job_stop import stop_job
+        from ftray.operations.admin.job_stop import stop_job
 
         return stop_job(self._connection, job_id, grace_s)
 
@@ -74,7 +74,7 @@ def details_of(row: dict[str, Any]) -> JobDetails:
     """Converts a row of `rows()` to the job's details."""
     import msgspec
 
-    from ftray.jobs.details import JobDetails
+    from ftray.operations.jobs.details import JobDetails
 
     return msgspec.convert({"job_ids": [row["job_id"]]} | row, JobDetails)
 
@@ -94,8 +94,8 @@ def last_known(jobs: _AtDashboard | _AtHeads, job_id: str) -> JobDetails:
 @contextmanager
 def open_jobs(connect: Callable[[], JobSubmissionClient], destroys: str = "") -> Iterator[_AtDashboard | _AtHeads]:
     """The jobs at the running command's address. `destroys` is as in `find.connect`. Raises Failure."""
-    from ftray.admin.dashboard_servers import names_dashboards
     from ftray.cli import find
+    from ftray.operations.admin.dashboard_servers import names_dashboards
 
     options = click.get_current_context().params
     if names_dashboards(options["address"] or ""):
@@ -115,8 +115,8 @@ def without_leader_wait(client: JobSubmissionClient) -> JobSubmissionClient:
 
 def confirmed(client: JobSubmissionClient, action: str) -> JobSubmissionClient:
     """Names the client's cluster, and asks on a terminal. Raises Failure."""
-    from ftray.admin.dashboard_servers import names_dashboards
     from ftray.cli.find import confirm_on, find_cluster, origin_of
+    from ftray.operations.admin.dashboard_servers import names_dashboards
 
     options = click.get_current_context().params
     root = options["session_root"]

@@ -17,7 +17,7 @@ import click
 from ftray import VERSION
 from ftray.cli.output import tell
 from ftray.gcs.state.errors import BackupError
-from ftray.session.state_folder import backups_folder, make_private
+from ftray.raylet.session.state_folder import backups_folder, make_private
 
 
 def new_backup_path(name: str) -> str:

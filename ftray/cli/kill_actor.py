@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, on_cluster
-from ftray.wire.text import visible
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -37,7 +37,7 @@ def command(connect: Connect, actor: str, restart: bool) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actions import kill_actor
+    from ftray.operations.admin.actions import kill_actor
 
     with connect(f"Kill {'and restart ' if restart else ''}the actor {actor!r}") as connection:
         return kill_actor(connection, actor, restart)

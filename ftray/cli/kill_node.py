@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, on_cluster
-from ftray.wire.text import visible
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -38,7 +38,7 @@ def command(connect: Connect, node: str) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actions import kill_node
+    from ftray.operations.admin.actions import kill_node
 
     with connect(f"Declare the node {node!r} dead") as connection:
         return kill_node(connection, node)

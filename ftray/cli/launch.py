@@ -13,6 +13,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from ftray.base.wire.endpoints import family_of, is_name, tcp_endpoint
+from ftray.base.wire.handshake import ROLE_GCS
+from ftray.base.wire.resolver import look_up
+from ftray.base.wire.text import is_text
+from ftray.base.wire.tool_client import ToolClient
 from ftray.cli.output import NOT_FOUND, USAGE, Failure, tell
 from ftray.exceptions import (
     AuthenticationError,
@@ -22,13 +27,8 @@ from ftray.exceptions import (
     ProtocolVersionError,
     TlsError,
 )
-from ftray.session.launcher import PATHS, NodeProcess, NotStartedError
-from ftray.session.own_address import listen_address
-from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
-from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.resolver import look_up
-from ftray.wire.text import is_text
-from ftray.wire.tool_client import ToolClient
+from ftray.raylet.session.launcher import PATHS, NodeProcess, NotStartedError
+from ftray.raylet.session.own_address import listen_address
 
 READY_TIMEOUT_S = 90.0
 PROBE_TIMEOUT_S = 5.0

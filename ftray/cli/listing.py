@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.filters import LIMIT_MAX
+from ftray.base.wire.node_queries import GetNode
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import warn
 from ftray.cli.tables import Rows, amount, console, date_time, show_caveats, size
-from ftray.wire.filters import LIMIT_MAX
-from ftray.wire.node_queries import GetNode
-from ftray.wire.text import visible
 
 if TYPE_CHECKING:
-    from ftray.admin.connection import ClusterConnection
+    from ftray.operations.admin.connection import ClusterConnection
 
 KINDS = (
     "pending", "tasks", "actors", "jobs", "workers", "nodes", "placement-groups", "drivers", "leases", "objects",
@@ -127,8 +127,8 @@ def command(
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.kinds import impossible_value
-    from ftray.admin.state import ClusterState
+    from ftray.operations.admin.kinds import impossible_value
+    from ftray.operations.admin.state import ClusterState
 
     if kind == "pending" and filters:
         raise click.UsageError("pending takes no filters: use `ftray list tasks --filter state=PENDING --filter ...`")
@@ -183,7 +183,7 @@ def _task_keys(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _show_pending(answer: dict[str, Any]) -> None:
-    from ftray.ids import short_object
+    from ftray.base.ids import short_object
 
     out = console()
     for row in answer["blocked"]:
@@ -231,7 +231,7 @@ _HEADINGS = {"duration_us": "took", "start_time_ms": "started", "start_time": "s
 
 def _cell(column: str, value: Any) -> str:
     """Formats a value for a table. Ids are shortened; `--json` has them in full."""
-    from ftray.ids import short_object
+    from ftray.base.ids import short_object
 
     if value is None:
         return ""

@@ -20,11 +20,11 @@ import click
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, finish
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
-from ftray.session.folders import default_root, folders
-from ftray.session.log_folder import LogChunk, check_request, list_files
+from ftray.raylet.session.folders import default_root, folders
+from ftray.raylet.session.log_folder import LogChunk, check_request, list_files
 
 if TYPE_CHECKING:
-    from ftray.admin.logs import ClusterLogs, LogFile
+    from ftray.operations.admin.logs import ClusterLogs, LogFile
 
 HEADS_TIMEOUT_S = 5.0
 LINE_BYTES_MAX = 1 << 20
@@ -49,7 +49,7 @@ class _Request:
 
     @property
     def worker_id(self) -> str | None:
-        from ftray.admin.profiles import is_pid
+        from ftray.operations.admin.profiles import is_pid
 
         return None if self.pid is None or is_pid(self.pid) else self.pid
 
@@ -150,9 +150,9 @@ class _Reader:
 def _answer(
     request: _Request, address: str | None, root: str, readers: list[_Reader], stack: contextlib.ExitStack
 ) -> dict[str, Any]:
-    from ftray.admin.connection import ClusterConnection
-    from ftray.admin.logs import ClusterLogs
     from ftray.cli.find import find_cluster, names_cluster
+    from ftray.operations.admin.connection import ClusterConnection
+    from ftray.operations.admin.logs import ClusterLogs
 
     if request.file is not None:
         try:
@@ -185,7 +185,7 @@ def _answer(
 
 
 def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) -> dict[str, Any]:
-    from ftray.admin.logs import LogNotFoundError, worker_files
+    from ftray.operations.admin.logs import LogNotFoundError, worker_files
 
     listing = logs.list(request.node) if not request.needs_lookup else None
     directories = listing.directories if listing else {}
@@ -213,7 +213,7 @@ def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) 
 
 
 def _from_folder(request: _Request, session_dir: str, readers: list[_Reader]) -> dict[str, Any]:
-    from ftray.admin.logs import read_local
+    from ftray.operations.admin.logs import read_local
 
     if request.node or request.needs_lookup:
         raise Failure(
@@ -232,8 +232,8 @@ def _from_folder(request: _Request, session_dir: str, readers: list[_Reader]) ->
 
 def _select(request: _Request, files: list[dict[str, Any]], remedy: str, unanswered: list[Any]) -> list[LogFile]:
     """The requested files, on each node that has one of them."""
-    from ftray.admin.logs import LogFile
-    from ftray.admin.nodes import describe_unanswered
+    from ftray.operations.admin.logs import LogFile
+    from ftray.operations.admin.nodes import describe_unanswered
 
     names = [request.file] if request.file is not None else [f"worker-{request.pid}.{x}" for x in ("err", "out")]
     nodes = dict.fromkeys(row.get("node_id", "") for row in files if row["file"] in names)
@@ -247,7 +247,7 @@ def _select(request: _Request, files: list[dict[str, Any]], remedy: str, unanswe
 
 def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[dict[str, Any]]:
     """The file's entry in the answer, if it exists."""
-    from ftray.admin.logs import START
+    from ftray.operations.admin.logs import START
 
     log = reader.log
     lines = list(reader.lines(request.lines, whole_only=not request.follow))
@@ -262,7 +262,7 @@ def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[di
 
 def _echo(text: str, **style: Any) -> None:
     """A terminal gets no colours from a log, and its other control codes as text."""
-    from ftray.wire.text import plain
+    from ftray.base.wire.text import plain
 
     text = plain(_COLOUR.sub("", text)) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
     click.secho(text, **style) if style else click.echo(text)
@@ -273,8 +273,8 @@ def _warn(text: str) -> None:
 
 
 def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
-    from ftray.admin.logs import describe_copy
-    from ftray.admin.nodes import describe_unanswered
+    from ftray.operations.admin.logs import describe_copy
+    from ftray.operations.admin.nodes import describe_unanswered
 
     if "note" in answer:
         _warn(answer["note"])
@@ -320,7 +320,7 @@ def _show_list(answer: dict[str, Any]) -> None:
 
 def _follow(prefixes: dict[_Reader, str]) -> None:
     """Prints new lines until all logs are gone. A node that does not answer is reported once, and asked again."""
-    from ftray.admin.logs import FOLLOW_S, LogNotFoundError
+    from ftray.operations.admin.logs import FOLLOW_S, LogNotFoundError
 
     gone: set[str] = set()
     while prefixes:

@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import FAILED, OK, finish
 from ftray.cli.tables import Rows, console, show_caveats, size
-from ftray.wire.text import visible
 
 
 @click.command("memory")
@@ -50,9 +50,9 @@ def command(address: str | None, shown: int, check: bool, session_root: str | No
     """
 
     def body() -> dict[str, Any]:
-        from ftray.admin.state import ClusterState
+        from ftray.base.wire.filters import LIMIT_MAX
         from ftray.cli.find import connect
-        from ftray.wire.filters import LIMIT_MAX
+        from ftray.operations.admin.state import ClusterState
 
         with connect(session_root, address) as connection:
             return ClusterState(connection).memory(min(shown, LIMIT_MAX))
@@ -63,7 +63,7 @@ def command(address: str | None, shown: int, check: bool, session_root: str | No
 
 
 def _show(report: dict[str, Any]) -> None:
-    from ftray.ids import short_object
+    from ftray.base.ids import short_object
 
     out = console()
     for node in report["nodes"]:

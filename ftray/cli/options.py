@@ -24,7 +24,7 @@ Connect = Callable[..., AbstractContextManager["ClusterConnection"]]
 """`find.connect`, with the command's root and address."""
 
 if TYPE_CHECKING:
-    from ftray.admin.connection import ClusterConnection
+    from ftray.operations.admin.connection import ClusterConnection
 
     _ParamType = click.ParamType[Any]
 else:  # older versions of click are not generic
@@ -39,7 +39,7 @@ class ByteSize(_ParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        from ftray.user_input.sizes import parse_size
+        from ftray.base.user_input.sizes import parse_size
 
         try:
             return parse_size(str(value))
@@ -162,7 +162,7 @@ def _export_no_tls(ctx: click.Context, param: click.Parameter, is_given: bool) -
 
 
 def _export_tls_dir(ctx: click.Context, param: click.Parameter, folder: str | None) -> None:
-    from ftray.wire.tls_setting import TLS_DIR_VARIABLE
+    from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
 
     if folder is None:
         return
@@ -238,7 +238,7 @@ def on_cluster(show: Callable[[dict[str, Any]], None]) -> Callable[[Callable[...
 
 def addresses(text: str) -> list[str]:
     """`HOST:PORT[,HOST:PORT..]` as endpoints. Raises ValueError for invalid text."""
-    from ftray.wire.endpoints import is_name
+    from ftray.base.wire.endpoints import is_name
 
     if "://" in text:
         raise ValueError(f"{text!r:.200} is a URL: give a head's HOST:PORT, which `ftray status --address URL` shows")

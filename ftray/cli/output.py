@@ -15,8 +15,8 @@ from typing import Any, NoReturn
 
 import click
 
+from ftray.base.portability.platforms import IS_LINUX
 from ftray.exceptions import FtrayError
-from ftray.portability.platforms import IS_LINUX
 
 OK = 0
 FAILED = 1

@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
+from ftray.base.private_files import private_opener
+from ftray.base.wire.profiles import DURATION_MAX_S, DURATION_S
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
 from ftray.cli.tables import console, show_caveats
-from ftray.private_files import private_opener
-from ftray.wire.profiles import DURATION_MAX_S, DURATION_S
-from ftray.wire.text import visible
 
 LINES_SHOWN = 10
 
@@ -88,8 +88,8 @@ def command(
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.profiles import find_target, profile
     from ftray.cli.flame_svg import flame_svg
+    from ftray.operations.admin.profiles import find_target, profile
 
     if output and not os.access(os.path.dirname(output) or ".", os.W_OK):
         raise Failure(f"cannot write {visible(output)}: its folder is missing or read-only", "choose another --output")

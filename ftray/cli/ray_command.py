@@ -18,8 +18,8 @@ import click
 
 from ftray.cli import main, output, stop
 from ftray.cli.options import Folder
-from ftray.session.addresses import AUTO, address_of, sessions_at, started_by_cli
-from ftray.session.folders import default_root
+from ftray.raylet.session.addresses import AUTO, address_of, sessions_at, started_by_cli
+from ftray.raylet.session.folders import default_root
 
 RAY_PORT = 6379
 GRACE_PERIOD_S = 16
@@ -188,7 +188,7 @@ def _parse_labels(text: str) -> dict[str, str]:
 def _read_labels(file: Any) -> dict[str, str]:
     if file is None:
         return {}
-    from ftray.user_input.yaml_files import load_yaml
+    from ftray.base.user_input.yaml_files import load_yaml
 
     try:
         return _text_by_key(load_yaml(file.read(), as_written=True) or {})

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import USAGE, Failure
-from ftray.wire.text import visible
 
 if TYPE_CHECKING:
-    from ftray.admin.connection import ClusterConnection
     from ftray.gcs.state.tables import ActorRecord
+    from ftray.operations.admin.connection import ClusterConnection
 
 WAIT_S = 120.0
 
@@ -52,8 +52,8 @@ def command(connect: Connect, actor: str, new_class: str | None, working_dir: st
     """
     if working_dir is not None and new_class is None:
         raise click.UsageError("--working-dir applies only to new code: give --class too")
-    from ftray.admin import actor_states
-    from ftray.admin.actions import find
+    from ftray.operations.admin import actor_states
+    from ftray.operations.admin.actions import find
 
     cls = None if new_class is None else _import_class(new_class, working_dir)
     action = f"Restart the actor {actor!r}" + ("" if cls is None else f" with the new code {new_class}")

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import click
 
-from ftray.session.machine import usable_cpus
+from ftray.raylet.session.machine import usable_cpus
 from ftray.sim import batch
 from ftray.sim.search import Result, Search
 

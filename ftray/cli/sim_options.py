@@ -81,7 +81,7 @@ def require_greenlet(command: str) -> None:
 
 def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | None:
     """The value of `--faults`, in the order of `kinds`."""
-    from ftray.user_input.files import suggest_names
+    from ftray.base.user_input.files import suggest_names
 
     if value is None:
         return None

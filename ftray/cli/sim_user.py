@@ -20,15 +20,15 @@ from typing import Any, NoReturn
 import click
 import msgspec
 
+from ftray.base.wire.text import plain
 from ftray.chaos.report import files as report_files
-from ftray.session.machine import usable_cpus
+from ftray.raylet.session.machine import usable_cpus
 from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Program, SimulationError
 from ftray.sim.user.search import Search
 from ftray.sim.user.simulation import Request, describe, simulate
 from ftray.sim.user.verdict import Result
-from ftray.wire.text import plain
 
 ELSEWHERE_EVERY_S = 5.0
 """The progress interval without a terminal."""

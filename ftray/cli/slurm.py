@@ -1,6 +1,6 @@
 """`ftray slurm run`: runs a program on a cluster made of the nodes of a Slurm allocation.
 
-Role: shell. It turns the options and the allocation into a plan for `ftray/slurm/cluster.py`.
+Role: shell. It turns the options and the allocation into a plan for `ftray/operations/slurm/cluster.py`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import click
 
 from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, no_tls_option, tls_dir_option
 from ftray.cli.output import Failure, answer_or_exit, to_json
-from ftray.slurm import allocation
-from ftray.slurm.agent import Plan
-from ftray.slurm.cluster import AllocationCluster
-from ftray.slurm.commands import call
+from ftray.operations.slurm import allocation
+from ftray.operations.slurm.agent import Plan
+from ftray.operations.slurm.cluster import AllocationCluster
+from ftray.operations.slurm.commands import call
 
 TIMEOUT_S = 300
 NO_PROGRAM = 127

@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import Failure, finish
 from ftray.cli.tables import show_caveats
-from ftray.wire.text import visible
 
 
 @click.command("stack")
@@ -51,10 +51,10 @@ def command(
     """
 
     def body() -> dict[str, Any]:
-        from ftray.admin.actions import find
-        from ftray.admin.profiles import find_target, is_pid, stacks
-        from ftray.admin.state import ClusterState
         from ftray.cli.find import connect
+        from ftray.operations.admin.actions import find
+        from ftray.operations.admin.profiles import find_target, is_pid, stacks
+        from ftray.operations.admin.state import ClusterState
 
         with connect(session_root, address) as connection:
             connection.refuse_viewer()
@@ -74,7 +74,7 @@ def command(
 
 
 def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
-    from ftray.admin.user_frames import is_supervisor, shown_threads
+    from ftray.operations.admin.user_frames import is_supervisor, shown_threads
 
     idle = 0
     several = len({row.get("node_id") for row in answer["processes"]}) > 1

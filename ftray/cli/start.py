@@ -17,6 +17,13 @@ from typing import Any
 
 import click
 
+from ftray.base.token_variables import given_token
+from ftray.base.wire.domains import check_labels, market_warning
+from ftray.base.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
+from ftray.base.wire.resolver import NAMES
+from ftray.base.wire.text import visible
+from ftray.base.wire.tls_setting import tls_dir_of
+from ftray.base.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 from ftray.cli.options import (
     Amount,
     ByteSize,
@@ -28,17 +35,10 @@ from ftray.cli.options import (
     session_root_option,
 )
 from ftray.cli.output import FAILED, OK, Failure, fail, finish, tell, warn
-from ftray.session.addresses import describe_local_clusters, sessions_at
-from ftray.session.folders import default_gcs_dir, default_root
-from ftray.session.launcher import NodeProcess
-from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
-from ftray.token_variables import given_token
-from ftray.wire.domains import check_labels, market_warning
-from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
-from ftray.wire.resolver import NAMES
-from ftray.wire.text import visible
-from ftray.wire.tls_setting import tls_dir_of
-from ftray.wire.tokens import VIEWER_REFUSAL, is_viewer_text
+from ftray.raylet.session.addresses import describe_local_clusters, sessions_at
+from ftray.raylet.session.folders import default_gcs_dir, default_root
+from ftray.raylet.session.launcher import NodeProcess
+from ftray.raylet.session.own_address import ANYWHERE, address_for_peers, interface_addresses
 
 DEFAULT_PORT = 6380
 WAIT_S = 45
@@ -223,7 +223,7 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read_token_file(path: str) -> str:
-    from ftray.user_input.files import text_of
+    from ftray.base.user_input.files import text_of
 
     with contextlib.suppress(OSError, ValueError):
         if os.path.isfile(path) and os.path.getsize(path) <= TOKEN_FILE_BYTES_MAX:
@@ -314,9 +314,9 @@ def _own_entry(
 def _settle_directory(spec: dict[str, Any], throwaway: bool, claims: contextlib.ExitStack) -> bool:
     """Completes a head's spec with its directory, its token, and what follows from its journal. Returns whether the
     head has a journal. Raises Failure and OSError."""
+    from ftray.base.wire.handshake import CLUSTER_SALT_BYTES, kept_cluster_id
     from ftray.cli import start_directory as directories
-    from ftray.session.spec import TOKEN_BYTES
-    from ftray.wire.handshake import CLUSTER_SALT_BYTES, kept_cluster_id
+    from ftray.raylet.session.spec import TOKEN_BYTES
 
     root = spec["session_root"]
     has_peers = "head_endpoint" in spec
@@ -400,8 +400,8 @@ def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
 
 
 def _start(spec: dict[str, Any], wait_s: float, throwaway: bool) -> tuple[NodeProcess, dict[str, Any]]:
+    from ftray.base.config import own_settings
     from ftray.cli import launch
-    from ftray.config import own_settings
 
     spec["tls_dir"] = _tls_dir_for(spec)
     launch.check_text(spec)
@@ -483,14 +483,14 @@ def _describe_started(spec: dict[str, Any], ready: dict[str, Any], is_new_head: 
 
 
 def _ignored_settings(spec: dict[str, Any], ready: dict[str, Any]) -> list[str]:
-    from ftray.config import NODE_SETTINGS
-    from ftray.session.ignored_settings import SETTINGS, overruled_settings, unknown_variables
+    from ftray.base.config import NODE_SETTINGS
+    from ftray.raylet.session.ignored_settings import SETTINGS, overruled_settings, unknown_variables
 
     warnings = list(unknown_variables(os.environ))
     shared = {name: value for name, value in os.environ.items() if name in SETTINGS and name not in NODE_SETTINGS}
     if not spec["head"] and shared:
-        from ftray.admin.connection import ClusterAddress, ClusterConnection
         from ftray.exceptions import FtrayError
+        from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 
         cluster = ClusterAddress(tuple(ready["gcs_endpoints"]), bytes.fromhex(spec["token"]), None, spec["tls_dir"])
         with contextlib.suppress(FtrayError, OSError), ClusterConnection(cluster, timeout_s=2.0) as connection:
@@ -564,7 +564,7 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
 
 def _block(spec: dict[str, Any], as_json: bool, wait_s: float, throwaway: bool) -> None:
     """Runs in the foreground until the node exits, or Ctrl-C or SIGTERM stops it."""
-    from ftray.session.spec import OUTLASTS_SIGTERM_VARIABLE
+    from ftray.raylet.session.spec import OUTLASTS_SIGTERM_VARIABLE
 
     # PID 1 in a container receives only signals that it handles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

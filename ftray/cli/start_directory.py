@@ -22,13 +22,13 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from ftray.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replacing, write_all
+from ftray.base.wire.handshake import cluster_id_of, is_token_of
 from ftray.cli.output import Failure, tell
 from ftray.gcs.files import OS_FILES
 from ftray.gcs.journal import HEADS_JOURNAL_NAME, stored_header
-from ftray.session.folders import default_gcs_dir, find_sessions, remove_tree
-from ftray.session.state_folder import heads_folder, make_private
-from ftray.wire.handshake import cluster_id_of, is_token_of
+from ftray.raylet.session.folders import default_gcs_dir, find_sessions, remove_tree
+from ftray.raylet.session.state_folder import heads_folder, make_private
 
 TOKEN_FILE = "token"
 _CLAIM_FILE = "start.lock"

@@ -5,10 +5,10 @@ Role: shell. A cluster's only head turns into a replicated one when it is asked 
 
 from __future__ import annotations
 
+from ftray.base.wire.node_queries import Replicate
+from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.cli.output import NOT_FOUND, Failure, warn
 from ftray.exceptions import FtrayError
-from ftray.wire.node_queries import Replicate
-from ftray.wire.tool_client import ToolClient, ToolError
 
 TIMEOUT_S = 60.0
 """The head writes and reads its whole state."""

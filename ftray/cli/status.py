@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.text import visible
 from ftray.cli import status_autoscaler
 from ftray.cli.options import Finite, address_option, json_option, session_root_option
 from ftray.cli.output import finish
 from ftray.cli.tables import Rows, amount, console, size
 from ftray.exceptions import FtrayError
-from ftray.wire.text import visible
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -62,9 +62,9 @@ def command(address: str | None, watch: bool, interval: float | None, session_ro
     """
 
     def body() -> dict[str, Any]:
-        from ftray.admin.heads import read_heads
-        from ftray.admin.state import ClusterState
         from ftray.cli.find import connect
+        from ftray.operations.admin.heads import read_heads
+        from ftray.operations.admin.state import ClusterState
 
         with connect(session_root, address) as connection:
             answer = ClusterState(connection).status()
@@ -134,7 +134,7 @@ def _node_warnings(
 ) -> Iterator[RenderableType]:
     from rich.text import Text
 
-    from ftray.admin.nodes import describe_unanswered
+    from ftray.operations.admin.nodes import describe_unanswered
 
     for row in unanswered:
         yield Text(visible(describe_unanswered(row)), "yellow")

@@ -9,8 +9,8 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from ftray.base.wire.text import visible
 from ftray.cli.tables import Rows, amount
-from ftray.wire.text import visible
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

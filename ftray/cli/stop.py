@@ -25,9 +25,9 @@ import click
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.options import address_option_with, prints_answer, session_root_option
 from ftray.cli.output import NOT_FOUND, USAGE, Failure, warn
-from ftray.session.addresses import started_by_cli
-from ftray.session.dir_lock import State
-from ftray.session.folders import clean_session, default_root, find_sessions, send_signal
+from ftray.raylet.session.addresses import started_by_cli
+from ftray.raylet.session.dir_lock import State
+from ftray.raylet.session.folders import clean_session, default_root, find_sessions, send_signal
 
 STOP_TIMEOUT_S = 15.0
 """How long a node may take to exit, after its time to drain."""

@@ -54,8 +54,8 @@ def command(connect: Connect, kind: str, job: str | None) -> dict[str, Any]:
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.state import ClusterState
-    from ftray.admin.usage import ClusterUsage
+    from ftray.operations.admin.state import ClusterState
+    from ftray.operations.admin.usage import ClusterUsage
 
     with connect() as connection:
         answer = ClusterState(connection).summarize(kind, job)

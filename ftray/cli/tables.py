@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ftray.wire.text import visible
+from ftray.base.wire.text import visible
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions
@@ -79,7 +79,7 @@ def _stays_whole(column: str, cells: list[str]) -> bool:
 
 def show_caveats(answer: Mapping[str, Any]) -> None:
     """Prints which nodes and processes are missing from an answer about the cluster."""
-    from ftray.admin.nodes import describe_unanswered
+    from ftray.operations.admin.nodes import describe_unanswered
 
     for line in (*answer.get("silent", ()), *map(describe_unanswered, answer.get("unanswered", ()))):
         console().print(visible(line), style="yellow", soft_wrap=True)

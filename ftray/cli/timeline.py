@@ -11,10 +11,10 @@ from typing import Any
 
 import click
 
+from ftray.base.private_files import private_opener
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
 from ftray.cli.tables import show_caveats
-from ftray.private_files import private_opener
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -50,8 +50,8 @@ def command(connect: Connect, output: Path) -> dict[str, Any]:
       1  the cluster does not answer, or the file can't be written
       3  no cluster was found
     """
-    from ftray.admin.state import ClusterState
     from ftray.api.timeline import trace_of
+    from ftray.operations.admin.state import ClusterState
 
     with connect() as connection:
         answer = ClusterState(connection).timeline()

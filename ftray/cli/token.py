@@ -12,15 +12,15 @@ from typing import Any
 
 import click
 
-from ftray.admin.autoscaling import read_spec
-from ftray.admin.rotation import WAIT_S, NodesMissingError, Rotation, read_tokens
+from ftray.base.portability.platforms import IS_LINUX
+from ftray.base.wire.text import visible
+from ftray.base.wire.tokens import Phase, Tokens
 from ftray.cli.confirmation import yes_option
 from ftray.cli.options import Amount, Connect, on_cluster
 from ftray.cli.output import Failure, tell, warn
 from ftray.exceptions import FtrayError
-from ftray.portability.platforms import IS_LINUX
-from ftray.wire.text import visible
-from ftray.wire.tokens import Phase, Tokens
+from ftray.operations.admin.autoscaling import read_spec
+from ftray.operations.admin.rotation import WAIT_S, NodesMissingError, Rotation, read_tokens
 
 UNFINISHED = {
     "offered": "A rotation was interrupted, and the old token is still in use. `ftray token rotate` finishes it.",
@@ -92,7 +92,7 @@ def _update_records(tokens: Tokens) -> None:
     """Puts the new token where `ftray up` has stored the old one on this machine."""
     if not IS_LINUX:
         return
-    from ftray.ssh.record import replace_token
+    from ftray.operations.ssh.record import replace_token
 
     try:
         for path in replace_token(tokens.old.hex(), tokens.new.hex()):

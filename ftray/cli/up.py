@@ -17,26 +17,26 @@ import msgspec
 from click.core import ParameterSource
 
 from ftray import VERSION
-from ftray.admin.autoscaling import read_spec, read_status, store_spec
-from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import ClusterFile, ClusterFileError, Head, read_cluster_file
 from ftray.autoscaler.provider import ClusterAccess, ProviderError
 from ftray.autoscaler.provider import Failure as ProviderFailure
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.autoscaler.teardown import terminate_all
+from ftray.base.wire.endpoints import split_address
+from ftray.base.wire.text import visible
+from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 from ftray.cli import up_heads, up_record, up_ssh
 from ftray.cli.find import connect
 from ftray.cli.options import prints_answer, session_root_option
 from ftray.cli.output import USAGE, Failure, warn
 from ftray.cli.stop import stop_sessions
 from ftray.cli.up_record import Record
-from ftray.session.folders import default_root
-from ftray.session.own_address import is_loopback
-from ftray.ssh.bring_up import release_numbers
-from ftray.wire.endpoints import split_address
-from ftray.wire.text import visible
-from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
+from ftray.operations.admin.autoscaling import read_spec, read_status, store_spec
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.ssh.bring_up import release_numbers
+from ftray.raylet.session.folders import default_root
+from ftray.raylet.session.own_address import is_loopback
 
 PROVIDER_WAIT_S = 15.0
 POLL_S = 0.02

@@ -14,16 +14,16 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
 from ftray.autoscaler.cluster_file import Head
+from ftray.base.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
+from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
 from ftray.cli import launch
 from ftray.cli.output import Failure
 from ftray.cli.start import DEFAULT_PORT
 from ftray.cli.stop import stop_sessions
 from ftray.cli.up_record import Record
 from ftray.cluster_utils import free_ports
-from ftray.session.launcher import python_command
-from ftray.session.own_address import ANYWHERE, default_route_address
-from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
-from ftray.wire.tls_setting import TLS_DIR_VARIABLE
+from ftray.raylet.session.launcher import python_command
+from ftray.raylet.session.own_address import ANYWHERE, default_route_address
 
 
 def choose_endpoints(head: Head) -> list[str]:

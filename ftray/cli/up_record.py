@@ -16,15 +16,15 @@ from typing import Any
 
 import msgspec
 
-from ftray.admin.connection import ClusterAddress
-from ftray.atomic_files import replacing, write_all
 from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.base.atomic_files import replacing, write_all
+from ftray.base.wire.keyring import Keyring
 from ftray.cli.output import Failure
-from ftray.session.folders import checked_root, find_sessions, remove_tree
-from ftray.session.state_folder import heads_folder, make_private
-from ftray.wire.keyring import Keyring
+from ftray.operations.admin.connection import ClusterAddress
+from ftray.raylet.session.folders import checked_root, find_sessions, remove_tree
+from ftray.raylet.session.state_folder import heads_folder, make_private
 
 VERSION = 1
 FILE = "cluster.json"

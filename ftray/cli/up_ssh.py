@@ -1,6 +1,6 @@
 """What `ftray up` and `ftray down` do and print for a cluster of hosts that are reached by SSH.
 
-Role: shell over `ftray/ssh/`. However a command ends, it lists the outcome of each host.
+Role: shell over `ftray/operations/ssh/`. However a command ends, it lists the outcome of each host.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Any
 import click
 
 from ftray.autoscaler.ssh_hosts import Host, SshCluster
+from ftray.base.wire.text import visible
 from ftray.cli.confirmation import INTERRUPTED, confirm
 from ftray.cli.kept_backups import back_up_stopped, show_backup
 from ftray.cli.output import Failure, warn
 from ftray.exceptions import FtrayError
-from ftray.ssh.bring_up import BringUp, address_of
-from ftray.ssh.fleet import Fleet, Remote
-from ftray.ssh.messages import SshError
-from ftray.ssh.record import Record
-from ftray.ssh.take_down import take_down
-from ftray.wire.text import visible
+from ftray.operations.ssh.bring_up import BringUp, address_of
+from ftray.operations.ssh.fleet import Fleet, Remote
+from ftray.operations.ssh.messages import SshError
+from ftray.operations.ssh.record import Record
+from ftray.operations.ssh.take_down import take_down
 
 PROVIDER = "ssh"
 BRING_BACK = "To bring it back, run `ftray up`, and then"

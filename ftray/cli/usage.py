@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
+from ftray.base.wire.filters import LIMIT_MAX
+from ftray.base.wire.text import visible
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.output import Failure
 from ftray.cli.tables import Rows, console, show_caveats, size
-from ftray.wire.filters import LIMIT_MAX
-from ftray.wire.text import visible
 
 FUNCTION_COLUMNS = ("wall time", "CPU time", "peak memory growth")
 NAME_CHARS_MAX = 40
@@ -28,7 +28,7 @@ def function_cells(used: dict[str, Any]) -> tuple[str, str, str]:
 
 
 def _show(answer: dict[str, Any]) -> None:
-    from ftray.ids import short_object
+    from ftray.base.ids import short_object
 
     out = console()
     processes = Rows("process", "node", "runs", "actor or task", "CPU", "CPU time", "private memory")
@@ -92,8 +92,8 @@ def command(connect: Connect, sort: str, job: str | None, limit: int) -> dict[st
       2  usage error
       3  no cluster was found
     """
-    from ftray.admin.actions import find
-    from ftray.admin.usage import ClusterUsage
+    from ftray.operations.admin.actions import find
+    from ftray.operations.admin.usage import ClusterUsage
 
     with connect() as connection:
         job_ids: list[str] = []

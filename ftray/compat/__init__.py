@@ -46,8 +46,8 @@ def install() -> None:
             _refuse_imported_ray()
             finder.install()
         os.environ.update(child_variables(os.environ))
-    if "ftray.worker.core" in sys.modules:
-        from ftray.api.startup.setup_hooks import extend_running_job
+    if "ftray.owner.shell.core" in sys.modules:
+        from ftray.driver.setup_hooks import extend_running_job
 
         extend_running_job()
 

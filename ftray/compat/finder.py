@@ -21,8 +21,8 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 
 import ftray
+from ftray.base.import_lock import ImportLockReleased
 from ftray.compat.patches import PATCHES
-from ftray.import_lock import ImportLockReleased
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

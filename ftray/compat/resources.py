@@ -12,13 +12,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from ftray import system
 from ftray.api import context
 from ftray.api.entry import running_core
+from ftray.base import system
+from ftray.base.ids import HEAD_RESOURCE
+from ftray.base.wire.node_queries import GetResources, GetStoreSizes
+from ftray.base.wire.placement import is_driver_node
 from ftray.exceptions import FtrayError
-from ftray.ids import HEAD_RESOURCE
-from ftray.wire.node_queries import GetResources, GetStoreSizes
-from ftray.wire.placement import is_driver_node
 
 STORE = "object_store_memory"
 ASK_AGAIN_S = 30.0

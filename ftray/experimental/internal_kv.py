@@ -19,8 +19,8 @@ from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import USER_KEYS
 from ftray.gcs.state.tables import Code
 from ftray.gcs.state.user_keys import KEY_BYTES_MAX, VALUE_BYTES_MAX, key_of
-from ftray.worker.core import core_or_none
-from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.owner.shell.core import core_or_none
+from ftray.owner.shell.rpc.gcs_access import GcsAccess
 
 Text = str | bytes
 

@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypedDict
 
-from ftray import system
 from ftray.api.context import ask_node, nodes
 from ftray.api.entry import running_core
 from ftray.api.objects import check_refs
+from ftray.base import system
+from ftray.base.serialization.pointers import is_pointer, slice_in
+from ftray.base.wire.node_queries import GetObjectCopies, Relay
+from ftray.base.wire.peer_messages import Barrier
 from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
-from ftray.ownership.objects import INLINE, PENDING, location_of
-from ftray.serialization.pointers import is_pointer, slice_in
-from ftray.wire.node_queries import GetObjectCopies, Relay
-from ftray.wire.peer_messages import Barrier
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.waiting import Answer, block
+from ftray.owner.references.objects import INLINE, PENDING, location_of
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.waiting import Answer, block
 
 NODE_TIMEOUT_S = 5.0
 OWNER_CHECK_S = 0.5

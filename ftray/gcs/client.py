@@ -33,14 +33,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ftray.base.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.commands import AnyCommand, encode_command
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
-from ftray.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
-from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.gcs")
 

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from ftray.base.wire.messages import GcsResult
 from ftray.gcs.state.tables import ActorRecord, Change, Code, Record, Result, Table
-from ftray.wire.messages import GcsResult
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_changes = msgspec.msgpack.Decoder(tuple[list[Table], list[Change]]).decode

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from ftray import system
+from ftray.base import system
 from ftray.gcs.state.errors import JournalLockedError
 
 _NOT_FOR_FOLDERS = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))

@@ -18,7 +18,13 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire import group_messages as gm
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_RAYLET
+from ftray.base.wire.head_messages import GcsLoads
+from ftray.base.wire.placement import RoomWanted
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import ProtocolVersionError
 from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.state import effects as e
@@ -31,12 +37,6 @@ from ftray.gcs.state.health import Found, NodeHealth
 from ftray.gcs.state.managers import ActorManager, JobManager
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import ActorState, Change, Result
-from ftray.wire import group_messages as gm
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_RAYLET
-from ftray.wire.head_messages import GcsLoads
-from ftray.wire.placement import RoomWanted
-from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.gcs")
 

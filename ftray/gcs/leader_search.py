@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
 
 RECONNECT_MAX_MS = 200.0
 RECONNECT_MS = Backoff(5.0, RECONNECT_MAX_MS)

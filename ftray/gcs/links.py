@@ -20,11 +20,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from ftray.base.wire.handshake import ROLE_GCS
+from ftray.base.wire.head_messages import GcsFollower, GcsHeads, GcsHello, GcsPing
+from ftray.base.wire.messages import Message
+from ftray.base.wire.reactor import Link, Reactor, Timer
 from ftray.gcs.leader_search import NEVER_MS, LeaderSearch, LinkTimeouts
-from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsHello, GcsPing
-from ftray.wire.messages import Message
-from ftray.wire.reactor import Link, Reactor, Timer
 
 IDLE_PINGS = 4
 """A client with no pending request, or no other head to try, pings less often by this factor."""

@@ -18,8 +18,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from ftray import system
-from ftray.backoff import Backoff
+from ftray.base import system
+from ftray.base.backoff import Backoff
+from ftray.base.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
+from ftray.base.wire.head_messages import RaftPacket
+from ftray.base.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership, Transferred
+from ftray.base.wire.internal_errors import FailsAlone
+from ftray.base.wire.messages import NO_CANDIDATE, Message, ToolQuery, ToolReply
+from ftray.base.wire.reactor import Handler, Link, Reactor, Timer
 from ftray.exceptions import ProtocolError
 from ftray.gcs.files import OS_FILES, Files
 from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal
@@ -30,12 +36,6 @@ from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.replica import ReplicaClosedError
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.tables import Code, Result
-from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
-from ftray.wire.head_messages import RaftPacket
-from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership, Transferred
-from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import NO_CANDIDATE, Message, ToolQuery, ToolReply
-from ftray.wire.reactor import Handler, Link, Reactor, Timer
 
 log = logging.getLogger("ftray.gcs")
 

@@ -28,7 +28,23 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.group_messages import BundlesHeld
+from ftray.base.wire.handshake import ROLE_GCS
+from ftray.base.wire.head_messages import GcsFollower, GcsHeads, GcsPing
+from ftray.base.wire.internal_errors import FailsAlone
+from ftray.base.wire.messages import (
+    GcsCommand,
+    GcsHeartbeat,
+    GcsHello,
+    GcsRead,
+    GcsUnwatch,
+    GcsWatch,
+    Message,
+    NodeFenced,
+)
+from ftray.base.wire.reactor import Handler, Link, Reactor, Timer
+from ftray.base.wire.tokens import VIEWER_REFUSAL
 from ftray.exceptions import ProtocolError
 from ftray.gcs import viewer_reads
 from ftray.gcs.codec import encode_result
@@ -41,13 +57,6 @@ from ftray.gcs.state.requests import Request
 from ftray.gcs.state.sessions import CLIENT_ID_BYTES_MAX
 from ftray.gcs.state.tables import Change, Code, NodeRecord, NodeState, Result
 from ftray.gcs.watchers import CATCH_UP_MS
-from ftray.wire.group_messages import BundlesHeld
-from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsPing
-from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import GcsCommand, GcsHeartbeat, GcsHello, GcsRead, GcsUnwatch, GcsWatch, Message, NodeFenced
-from ftray.wire.reactor import Handler, Link, Reactor, Timer
-from ftray.wire.tokens import VIEWER_REFUSAL
 
 log = logging.getLogger("ftray.gcs")
 

@@ -20,6 +20,9 @@ from typing import Any
 
 from msgspec import msgpack
 
+from ftray.base.masking import Mask
+from ftray.base.wire.messages import GcsRead, GcsResult, GcsUnwatch, GcsWatch
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import ProtocolError
 from ftray.gcs import snapshot_reads, viewer_reads
 from ftray.gcs.codec import encode_changes
@@ -28,9 +31,6 @@ from ftray.gcs.replica import Replica
 from ftray.gcs.state.namespaces import CREATIONS, HIDDEN_VALUES
 from ftray.gcs.state.tables import Change, Code, KvRecord, Table, kv_key
 from ftray.gcs.watchers import Item, Watcher, WatchHub
-from ftray.masking import Mask
-from ftray.wire.messages import GcsRead, GcsResult, GcsUnwatch, GcsWatch
-from ftray.wire.reactor import Link, Reactor
 
 WhenConfirmed = Callable[[Link, "GcsRead | None"], None]
 _CREATIONS = kv_key(CREATIONS, b"")

@@ -12,8 +12,8 @@ import hmac
 
 import msgspec
 
+from ftray.base.wire.tokens import Phase, Tokens, fingerprint, issued_in, rotation_at
 from ftray.exceptions import AuthenticationError
-from ftray.wire.tokens import Phase, Tokens, fingerprint, issued_in, rotation_at
 
 
 class Step(msgspec.Struct, frozen=True):

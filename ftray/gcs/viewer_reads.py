@@ -13,6 +13,9 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from ftray.base.masking import Mask, values_to_hide
+from ftray.base.wire.head_messages import GcsRead
+from ftray.gcs.history.storage import COSTS, EVENT_STREAMS, TASKS, VALUES
 from ftray.gcs.state.namespaces import (
     AUTOSCALER,
     AUTOSCALER_SPEC_KEY,
@@ -23,10 +26,7 @@ from ftray.gcs.state.namespaces import (
     JOB_SUBMISSIONS,
 )
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key
-from ftray.history.storage import COSTS, EVENT_STREAMS, TASKS, VALUES
-from ftray.masking import Mask, values_to_hide
 from ftray.runtime_env import for_viewers
-from ftray.wire.head_messages import GcsRead
 
 TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.WORKER_FAILURES, Table.PLACEMENT_GROUPS)
 

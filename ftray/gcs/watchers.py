@@ -25,11 +25,11 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
+from ftray.base.wire.messages import GcsChanges
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.gcs.codec import encode_change, join_changes
 from ftray.gcs.state.state import COMPACTED, GcsState
 from ftray.gcs.state.tables import Change, Table
-from ftray.wire.messages import GcsChanges
-from ftray.wire.reactor import Link, Reactor
 
 CATCH_UP_MS = 20
 """Poll interval for watchers that are behind."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftray.perf.rows import UsageError
 from ftray.perf.runner import SOURCE
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 PACKAGES = ("ftray", "chaos")
 

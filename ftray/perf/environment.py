@@ -22,7 +22,7 @@ from ftray.chaos import machines
 from ftray.perf.isolation import private_home
 from ftray.perf.rows import DBOS_ENVIRONMENT, PLAIN_RAY, RAY_WITH_DASHBOARD, RUNTIME, Row, System
 from ftray.perf.runner import SOURCE, BenchmarkError, environment_of
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 RAY_VERSION = "2.60.0"
 EXTRAS = ("aiohttp_cors", "opencensus")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ftray import VERSION
 from ftray.perf.runner import SOURCE
-from ftray.session.machine import usable_cpus
+from ftray.raylet.session.machine import usable_cpus
 
 PACKAGES = ("python", "ray", "dask", "joblib", "numpy", "pandas", "scikit-learn")
 _PRINT_VERSIONS = (

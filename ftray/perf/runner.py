@@ -20,7 +20,7 @@ from ftray.perf.isolation import private_home
 from ftray.perf.protocol import Answers, Request, read_answers
 from ftray.perf.results import Result
 from ftray.perf.rows import OTHER, OURS, USER_PACKAGE, Row, System
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 SOURCE = Path(__file__).resolve().parents[2]
 """The folder that has the package `ftray`."""

@@ -76,7 +76,7 @@ class Ftray(RunningSystem):
         return enabled
 
     def spilled_bytes(self) -> int | None:
-        from ftray.admin.state import ClusterState
+        from ftray.operations.admin.state import ClusterState
         from ftray.util.state.api import connect
 
         with connect(None, 60) as connection:

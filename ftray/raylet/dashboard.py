@@ -14,15 +14,22 @@ from typing import Any
 import msgspec
 import trio
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.wire.endpoints import split_address
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import DASHBOARDS
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.session.dashboard import DEFAULT_PORT, DashboardPortError, DashboardProcess, DashboardRecord, listen, url_of
-from ftray.session.spec import NodeSpec
-from ftray.wire.endpoints import split_address
+from ftray.raylet.session.dashboard import (
+    DEFAULT_PORT,
+    DashboardPortError,
+    DashboardProcess,
+    DashboardRecord,
+    listen,
+    url_of,
+)
+from ftray.raylet.session.spec import NodeSpec
 
 log = logging.getLogger("ftray.raylet")
 

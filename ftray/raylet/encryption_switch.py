@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.wire.channels import is_encrypted
+from ftray.base.wire.endpoints import AF_UNIX
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import CLUSTER
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key
-from ftray.session.spec import NodeSpec
-from ftray.wire.channels import is_encrypted
-from ftray.wire.endpoints import AF_UNIX
-from ftray.wire.reactor import Reactor
+from ftray.raylet.session.spec import NodeSpec
 
 log = logging.getLogger("ftray.raylet")
 

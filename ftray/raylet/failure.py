@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.internal_errors import EXIT_STATUS, report
+from ftray.base.wire.messages import ExitWorker
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.gcs_host import GcsHost
-from ftray.wire.internal_errors import EXIT_STATUS, report
-from ftray.wire.messages import ExitWorker
-from ftray.wire.reactor import Reactor
 
 TURN_MS = 1_000.0
 

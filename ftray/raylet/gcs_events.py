@@ -12,6 +12,10 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from ftray.base.wire.endpoints import split_address
+from ftray.base.wire.messages import GcsEndpoints, Message, NodeFenced
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.resolver import NAMES
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.raylet.base.clients import Clients
@@ -20,10 +24,6 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.orphaning import Orphaning
 from ftray.raylet.shutdown import ExitState
-from ftray.wire.endpoints import split_address
-from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
-from ftray.wire.reactor import Reactor
-from ftray.wire.resolver import NAMES
 
 log = logging.getLogger("ftray.raylet")
 

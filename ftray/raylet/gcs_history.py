@@ -15,18 +15,18 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.internal_errors import FailsAlone
+from ftray.gcs.history import storage
+from ftray.gcs.history.buffer import Buffer, WriteRate
+from ftray.gcs.history.cluster_events import KEY_PREFIXES, ClusterEvents
+from ftray.gcs.history.events import ENDS_OF_NODES, Event
+from ftray.gcs.history.storage import NODES, Retention
 from ftray.gcs.server import GcsObserver, GcsServer
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, Code, KvRecord, NodeRecord, NodeState, Result, Table, kv_key
-from ftray.history import storage
-from ftray.history.buffer import Buffer, WriteRate
-from ftray.history.cluster_events import KEY_PREFIXES, ClusterEvents
-from ftray.history.events import ENDS_OF_NODES, Event
-from ftray.history.storage import NODES, Retention
-from ftray.wire.internal_errors import FailsAlone
 
 log = logging.getLogger("ftray.gcs")
 

@@ -18,19 +18,19 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ftray import system
-from ftray.config import Config
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.wire import handshake, keyring
+from ftray.base.wire.handshake import ROLE_GCS
+from ftray.base.wire.head_messages import GcsFollower, GcsHello, GcsPing
+from ftray.base.wire.messages import Message
+from ftray.base.wire.reactor import Handler, Link, Reactor, parse_endpoint
+from ftray.base.wire.tokens import Tokens, issued_in
 from ftray.gcs.files import Files
 from ftray.gcs.state.errors import GcsError, JournalOpenError
 from ftray.raylet.base.services import Services
-from ftray.session.folders import default_gcs_dir
-from ftray.session.spec import NodeSpec
-from ftray.wire import handshake, keyring
-from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.head_messages import GcsFollower, GcsHello, GcsPing
-from ftray.wire.messages import Message
-from ftray.wire.reactor import Handler, Link, Reactor, parse_endpoint
-from ftray.wire.tokens import Tokens, issued_in
+from ftray.raylet.session.folders import default_gcs_dir
+from ftray.raylet.session.spec import NodeSpec
 
 if TYPE_CHECKING:
     from ftray.gcs.raft_host import RaftHost

@@ -13,8 +13,11 @@ from typing import Any
 
 import msgspec
 
-from ftray import system
-from ftray.config import config_from, settings_of_cluster
+from ftray.base import system
+from ftray.base.config import config_from, settings_of_cluster
+from ftray.base.wire.endpoints import split_address, split_advertised, tcp_endpoint
+from ftray.base.wire.handshake import ANY_CLUSTER
+from ftray.base.wire.reactor import CANNOT_CONNECT, Handler, Link, Reactor
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -35,12 +38,15 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.encryption_switch import settle_encryption
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
+from ftray.raylet.session.own_address import (
+    ANYWHERE,
+    LOOPBACK,
+    address_for_peers,
+    default_route_address,
+    listen_address,
+)
+from ftray.raylet.session.spec import NodeSpec, SpecError
 from ftray.raylet.shutdown import ExitState
-from ftray.session.own_address import ANYWHERE, LOOPBACK, address_for_peers, default_route_address, listen_address
-from ftray.session.spec import NodeSpec, SpecError
-from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
-from ftray.wire.handshake import ANY_CLUSTER
-from ftray.wire.reactor import CANNOT_CONNECT, Handler, Link, Reactor
 
 JOIN_TIMEOUT_MS = 10_000.0
 """The timeout for each answer of the GCS while the node joins."""

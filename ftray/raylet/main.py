@@ -19,11 +19,11 @@ import sys
 import traceback
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import FtrayError
 
 if TYPE_CHECKING:
-    from ftray.config import Config
+    from ftray.base.config import Config
 
 log = logging.getLogger("ftray.raylet")
 
@@ -59,7 +59,7 @@ def reply(answer: dict[str, Any]) -> None:
 
 def reply_failure(error: Exception) -> None:
     """Reports a failed start. `kind` is the name of the errno or of the exception's class."""
-    from ftray.wire.threads import explained
+    from ftray.base.wire.threads import explained
 
     kind = errno.errorcode.get(getattr(error, "errno", 0), type(error).__name__)
     reply({"ok": False, "error": explained(error) if isinstance(error, OSError) else str(error), "kind": kind})
@@ -93,12 +93,12 @@ def redirect_to_log(path: str, config: Config) -> None:
 def run() -> int:
     """Runs a node; returns the process's exit code."""
     gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
+    from ftray.base.wire.exit_limit import CUT_OFF_CODE
+    from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
     from ftray.raylet.node import Node
-    from ftray.session.own_address import is_loopback
-    from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
-    from ftray.session.terminal import leave_terminal
-    from ftray.wire.exit_limit import CUT_OFF_CODE
-    from ftray.wire.tls_setting import TLS_DIR_VARIABLE
+    from ftray.raylet.session.own_address import is_loopback
+    from ftray.raylet.session.spec import checked_tls_dir, parse_spec, run_hooks
+    from ftray.raylet.session.terminal import leave_terminal
 
     leave_terminal()
     system.set_process_name("ftray:node")
@@ -111,7 +111,7 @@ def run() -> int:
         else:
             os.environ.pop(TLS_DIR_VARIABLE, None)
         if not spec.of_driver and not (spec.host and is_loopback(spec.host)):
-            import ftray.wire.tls_socket  # noqa: F401  Otherwise each worker would import it for its first link.
+            import ftray.base.wire.tls_socket  # noqa: F401  Otherwise each worker would import it for its first link.
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         reply_failure(error)

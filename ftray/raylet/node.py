@@ -19,25 +19,33 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from ftray import system
-from ftray.config import Config, config_from
+from ftray.base import system
+from ftray.base.config import Config, config_from
+from ftray.base.ids import NODE_ID_BYTES, address_resources
+from ftray.base.token_variables import TOKEN_FILE_VARIABLE
+from ftray.base.wire.endpoints import tcp_endpoint
+from ftray.base.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, ROLE_GATEWAY
+from ftray.base.wire.internal_errors import log_error
+from ftray.base.wire.placement import LAUNCH_LABEL
+from ftray.base.wire.reactor import Handler, Link, Reactor
+from ftray.base.wire.resolver import NAMES
+from ftray.base.wire.text import shown
+from ftray.base.wire.tokens import Tokens
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.tables import Code, Result
-from ftray.ids import NODE_ID_BYTES, address_resources
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.gcs_host import GcsHost, identity_of_head, is_sole_head
-from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
-from ftray.scheduling.accelerators import device_ids
-from ftray.scheduling.resources import ResourceSet
-from ftray.session import dir_lock
-from ftray.session.gpus import Gpus
-from ftray.session.machine import memory_groups, memory_readings
-from ftray.session.node_storage import LocalStorage, NodeStorage
-from ftray.session.own_address import LOOPBACK
-from ftray.session.spec import (
+from ftray.raylet.scheduling.accelerators import device_ids
+from ftray.raylet.scheduling.resources import ResourceSet
+from ftray.raylet.session import dir_lock
+from ftray.raylet.session.gpus import Gpus
+from ftray.raylet.session.machine import memory_groups, memory_readings
+from ftray.raylet.session.node_storage import LocalStorage, NodeStorage
+from ftray.raylet.session.own_address import LOOPBACK
+from ftray.raylet.session.spec import (
     NodeSpec,
     SpecError,
     checked_tls_dir,
@@ -47,25 +55,17 @@ from ftray.session.spec import (
     store_bytes_of,
     token_of,
 )
+from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
 from ftray.store.arena import Arena
 from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
-from ftray.token_variables import TOKEN_FILE_VARIABLE
-from ftray.wire.endpoints import tcp_endpoint
-from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, ROLE_GATEWAY
-from ftray.wire.internal_errors import log_error
-from ftray.wire.placement import LAUNCH_LABEL
-from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.resolver import NAMES
-from ftray.wire.text import shown
-from ftray.wire.tokens import Tokens
 
 if TYPE_CHECKING:
-    from ftray.client.node.gateway import Gateway
-    from ftray.durable.node.replica import HeadDirectory
+    from ftray.base.wire.node_queries import Replicate
+    from ftray.features.durable.node.replica import HeadDirectory
+    from ftray.operations.client.node.gateway import Gateway
     from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.base.query_server import Query
     from ftray.raylet.dashboard import DashboardSupervisor
-    from ftray.wire.node_queries import Replicate
 
 log = logging.getLogger("ftray.raylet")
 
@@ -287,12 +287,12 @@ class Node:
         self._tokens.tidy()
 
     def _route_token_queries(self) -> None:
-        from ftray.wire.node_queries import TakeTokenStep
+        from ftray.base.wire.node_queries import TakeTokenStep
 
         self.raylet.query_server.register(TakeTokenStep, self._tokens.on_query)
 
     def _keep_directory(self, hosting: GcsHost) -> HeadDirectory | None:
-        from ftray.durable.node.replica import HeadDirectory
+        from ftray.features.durable.node.replica import HeadDirectory
 
         if hosting.directory is None:
             return None
@@ -300,7 +300,7 @@ class Node:
         return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
 
     def _route_head_queries(self, autoscaler: AutoscalerHost, hosting: GcsHost, announce: Callable[[], None]) -> None:
-        from ftray.wire.node_queries import AnnounceStop, GetAutoscalerStatus, Replicate
+        from ftray.base.wire.node_queries import AnnounceStop, GetAutoscalerStatus, Replicate
 
         def announce_stop(query: Query[AnnounceStop]) -> None:
             hosting.server.announce_stop()
@@ -369,7 +369,7 @@ class Node:
 
     def _watch_certificates(self) -> None:
         """Warns of a near expiry: the user who starts the node, and later the log."""
-        from ftray.wire.tls_folder import tls_folder
+        from ftray.base.wire.tls_folder import tls_folder
 
         folder = tls_folder(self._tls_dir)
 
@@ -459,7 +459,7 @@ class Node:
 
     @cached_property
     def _gateway(self) -> Gateway:
-        from ftray.client.node.gateway import Gateway  # Most nodes never see a client.
+        from ftray.operations.client.node.gateway import Gateway  # Most nodes never see a client.
 
         return Gateway(self.reactor, self._services, self.info, self.gcs, self.ready)
 

@@ -17,6 +17,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from ftray.base.wire.handshake import OTHER_CLUSTER, is_salted_cluster_id
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Record, Table
 from ftray.raylet.base.clients import Client
@@ -25,8 +27,6 @@ from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.cluster_end import REPLACED, STOPPED, ClusterEnd, HeadAnswer
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.shutdown import ExitState
-from ftray.wire.handshake import OTHER_CLUSTER, is_salted_cluster_id
-from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 

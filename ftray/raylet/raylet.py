@@ -13,13 +13,36 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ftray.durable.node.maintenance import CopyMaintenance, replica_candidates
-from ftray.durable.node.replica import HeadDirectory, StateReplica
+from ftray.base.ids import lease_base
+from ftray.base.wire import messages as m
+from ftray.base.wire import node_messages as n
+from ftray.base.wire import owner_messages as o
+from ftray.base.wire.fence_messages import FenceLease, LeaseSettled
+from ftray.base.wire.group_messages import GroupMessage
+from ftray.base.wire.handover import Handover
+from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_STATE_REPLICA, ROLE_TOOL, ROLE_TRANSFER
+from ftray.base.wire.head_messages import GcsLoads
+from ftray.base.wire.lease_messages import LibrariesImported, PreloadMismatch
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.reactor import Handler, Link, Reactor
+from ftray.base.wire.store_messages import (
+    CountNodes,
+    KeepCopies,
+    MoveResult,
+    PrefetchObjects,
+    ReadSlices,
+    ReplicateObjects,
+    ResultsAbandoned,
+    TasksThrottled,
+)
+from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits
+from ftray.features.durable.node.maintenance import CopyMaintenance, replica_candidates
+from ftray.features.durable.node.replica import HeadDirectory, StateReplica
+from ftray.features.succession.logic.node import REPLIES, REQUESTS
+from ftray.features.succession.node.service import Succession, View
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
-from ftray.ids import lease_base
-from ftray.memory.node.idle_owners import replace_idle_owners
-from ftray.memory.node.monitor import MemoryMonitor
+from ftray.operations.waits.facts import FactsWanted
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.job_file_handover import FileHandover
 from ftray.raylet.admin.job_logs import JobLogQueries
@@ -70,6 +93,8 @@ from ftray.raylet.leasing.preloading import Preloading
 from ftray.raylet.leasing.worker_faults import WorkerFaults
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
+from ftray.raylet.memory.node.idle_owners import replace_idle_owners
+from ftray.raylet.memory.node.monitor import MemoryMonitor
 from ftray.raylet.objects.mover import Mover, Purpose
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.raylet.objects.pull_manager import PullManager
@@ -83,38 +108,13 @@ from ftray.raylet.objects.trimming import Trimmer
 from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.runtime_envs.environments import Environments
 from ftray.raylet.runtime_envs.job_folders import JobFolders
+from ftray.raylet.scheduling.leases import LeaseScheduler
 from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.fork_client import ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.liveness import Liveness
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling.leases import LeaseScheduler
 from ftray.store.arena import Arena
-from ftray.succession.logic.node import REPLIES, REQUESTS
-from ftray.succession.node.service import Succession, View
-from ftray.waits.facts import FactsWanted
-from ftray.wire import messages as m
-from ftray.wire import node_messages as n
-from ftray.wire import owner_messages as o
-from ftray.wire.fence_messages import FenceLease, LeaseSettled
-from ftray.wire.group_messages import GroupMessage
-from ftray.wire.handover import Handover
-from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_STATE_REPLICA, ROLE_TOOL, ROLE_TRANSFER
-from ftray.wire.head_messages import GcsLoads
-from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.store_messages import (
-    CountNodes,
-    KeepCopies,
-    MoveResult,
-    PrefetchObjects,
-    ReadSlices,
-    ReplicateObjects,
-    ResultsAbandoned,
-    TasksThrottled,
-)
-from ftray.wire.wait_messages import CheckForDeadlock, ExplainWaits
 
 if TYPE_CHECKING:
     from ftray.raylet.admin.archive import Archive
@@ -419,6 +419,7 @@ class Raylet:
 
     def _route_queries(self, control: NodeControl) -> None:
         """Runs when the first query arrives, and builds the components that do nothing but answer queries."""
+        from ftray.base.wire import node_queries as q
         from ftray.raylet.admin.exposure import exposed_copies
         from ftray.raylet.admin.local_status import LocalStatus
         from ftray.raylet.admin.log_queries import LogQueries
@@ -426,7 +427,6 @@ class Raylet:
         from ftray.raylet.admin.queries import StateQueries, on_stop
         from ftray.raylet.admin.query_relay import QueryRelay
         from ftray.raylet.admin.reclaim import Reclaimer
-        from ftray.wire import node_queries as q
 
         reactor = self.reactor
         gcs = self.gcs

@@ -17,7 +17,9 @@ from collections.abc import AsyncIterator, Callable
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.termination import SIGTERM_SPREAD_S
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.tables import Result
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
@@ -27,11 +29,9 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.drain.draining import NodeDrain
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.runtime_envs.job_folders import JobFolders
+from ftray.raylet.session.spec import NodeSpec
 from ftray.raylet.workers.fork_messages import Terminating
 from ftray.raylet.workers.processes import Processes
-from ftray.session.spec import NodeSpec
-from ftray.wire.reactor import Reactor
-from ftray.wire.termination import SIGTERM_SPREAD_S
 
 log = logging.getLogger("ftray.raylet")
 

@@ -14,7 +14,10 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from ftray.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.wire import keyring
+from ftray.base.wire.handshake import ROLE_GCS, TOKEN_MISMATCH
+from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import AuthenticationError
 from ftray.gcs import token_steps
 from ftray.gcs.client import GcsClient, Watch
@@ -23,13 +26,10 @@ from ftray.gcs.state.tables import Change, KvRecord, Record, Table, kv_key
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.gcs_host import GcsHost
 from ftray.raylet.shutdown import ExitState
-from ftray.wire import keyring
-from ftray.wire.handshake import ROLE_GCS, TOKEN_MISMATCH
-from ftray.wire.reactor import Reactor
 
 if TYPE_CHECKING:
+    from ftray.base.wire.node_queries import TakeTokenStep
     from ftray.raylet.base.query_server import Query
-    from ftray.wire.node_queries import TakeTokenStep
 
 log = logging.getLogger("ftray.raylet")
 

@@ -26,8 +26,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
 from typing import Any, Protocol
 
-from ftray import system
-from ftray.session.folders import default_root
+from ftray.base import system
+from ftray.raylet.session.folders import default_root
 from ftray.sim.search import Result, Search, compared, ended_with
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from ftray.user_input.files import Document, UserFileError
+from ftray.base.user_input.files import Document, UserFileError
 
 T = TypeVar("T")
 FILE_BYTES_MAX = 16 << 20

@@ -35,8 +35,8 @@ from functools import cache
 from typing import Any, Final
 from weakref import WeakSet
 
-from ftray import system
-from ftray.portability.platforms import IS_LINUX
+from ftray.base import system
+from ftray.base.portability.platforms import IS_LINUX
 from ftray.store.arena_locks import FileLock, Reading, lock_readings, presence_range, unlocked_ranges
 from ftray.store.private_maps import PrivateMap, map_privately, totals
 

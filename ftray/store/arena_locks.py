@@ -27,8 +27,8 @@ from typing import Any, Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from ftray import system
-from ftray.portability.platforms import IS_LINUX
+from ftray.base import system
+from ftray.base.portability.platforms import IS_LINUX
 from ftray.store.private_maps import libc
 
 if IS_LINUX:

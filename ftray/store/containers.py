@@ -22,9 +22,9 @@ from struct import Struct
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.store_messages import SLICE_TRIMMED
 from ftray.store.spill_io import SpillDamagedError, damage_of, write_parts
-from ftray.wire.store_messages import SLICE_TRIMMED
 
 _HEAD = b"\x80\x05"
 _MIDDLE = b"0]("

@@ -27,8 +27,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from ftray.backoff import Backoff
-from ftray.scheduling.copy_placement import Domains
+from ftray.base.backoff import Backoff
+from ftray.store.copy_placement import Domains
 
 STORE_FULL = 0.8
 """A node whose object store is fuller than this receives copies last."""

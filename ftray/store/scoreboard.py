@@ -30,7 +30,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from ftray import system
+from ftray.base import system
 from ftray.store.private_maps import libc
 
 PERMIT, LEASE, CLAIM, IDLE = range(4)

@@ -23,7 +23,7 @@ from typing import Final
 
 from xxhash import xxh3_64
 
-from ftray import system
+from ftray.base import system
 
 CHUNK_BYTES: Final = 1 << 20
 FULL_ERRORS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))

@@ -35,7 +35,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
 from ftray.store.fair_queue import FairQueue
 from ftray.store.records import (
     ON_DISK,

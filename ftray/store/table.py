@@ -38,7 +38,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-from ftray.ids import OBJECT_ID_BYTES, LaterValues
+from ftray.base.ids import OBJECT_ID_BYTES, LaterValues
 from ftray.store.allocator import PAGE_BYTES, Allocator
 from ftray.store.ledger import LEDGER_BYTES
 from ftray.store.records import (

@@ -17,10 +17,10 @@ from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
-from ftray.durable.log.records import DurableLog
-from ftray.durable.pickling.actor_state import StateCodec, load_map
+from ftray.base.serialization.codec import deserialize_args
 from ftray.exceptions import FtrayError
-from ftray.serialization.codec import deserialize_args
+from ftray.features.durable.log.records import DurableLog
+from ftray.features.durable.pickling.actor_state import StateCodec, load_map
 
 
 class StandIn:

@@ -21,14 +21,14 @@ from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic
 
-from ftray import system
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
+from ftray.base import system
+from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import ActorDiedError, FtrayError, GetTimeoutError
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.arrivals import Arrivals
-from ftray.wire.user_signals import raised_by_handler, uninterrupted
-from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

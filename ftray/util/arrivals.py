@@ -16,11 +16,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from ftray.ownership.objects import PENDING
-from ftray.worker.runtime.waiting import Waiter
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.worker.core import Core
+    from ftray.owner.shell.core import Core
 
 _closed: deque[Arrivals] = deque()
 """Closed instances that are still registered on entries."""

@@ -28,9 +28,9 @@ from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Generic, TypeVar
 
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.arrivals import Arrivals
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
 
 log = logging.getLogger("ftray.util")
 

@@ -15,17 +15,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from ftray import system
 from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs, check_timeout
+from ftray.base import system
+from ftray.base.wire.user_signals import deferred, raised_by_handler, uninterrupted
 from ftray.exceptions import GetTimeoutError
-from ftray.ownership.objects import IN_STORE
+from ftray.owner.references.objects import IN_STORE
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.interrupts import deliver_signals
 from ftray.util.arrivals import Arrivals
-from ftray.wire.user_signals import deferred, raised_by_handler, uninterrupted
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.interrupts import deliver_signals
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Calls, Exactly, Runs

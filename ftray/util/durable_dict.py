@@ -12,7 +12,7 @@ import reprlib
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from typing import Any, Self, TypeVar
 
-from ftray.durable.pickling.entries import Entries
+from ftray.features.durable.pickling.entries import Entries
 
 K = TypeVar("K")
 V = TypeVar("V")

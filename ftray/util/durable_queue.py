@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from ftray.durable.log.blocked import Block, Expire
 from ftray.exceptions import ActorExit
+from ftray.features.durable.log.blocked import Block, Expire
 
 
 class DurableQueueActor:

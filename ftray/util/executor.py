@@ -20,15 +20,15 @@ from concurrent.futures import Future
 from itertools import chain, islice
 from typing import Any, ParamSpec, TypeVar
 
-from ftray import system
 from ftray.api.cancel import cancel
 from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.remote_function import RemoteFunction
-from ftray.api.startup.packaging import portable
+from ftray.base import system
+from ftray.driver.packaging import portable
+from ftray.owner.shell.objects.futures import NotifyingFuture
 from ftray.util.executor_calls import call
 from ftray.util.executor_engine import BrokenFtrayExecutor, Call, CallCrashedError, Engine
-from ftray.worker.objects.futures import NotifyingFuture
 
 P = ParamSpec("P")
 T = TypeVar("T")

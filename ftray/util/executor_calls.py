@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterable
 from types import FunctionType, MethodType
 from typing import Any
 
-from ftray import system
-from ftray.serialization.by_value import arrivals_of
-from ftray.serialization.codec import deserialize
-from ftray.worker.core import get_core
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.current_directory import current_directory
-from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
+from ftray.base import system
+from ftray.base.serialization.by_value import arrivals_of
+from ftray.base.serialization.codec import deserialize
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.current_directory import current_directory
+from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""

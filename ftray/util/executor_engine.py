@@ -37,9 +37,13 @@ from typing import Any
 
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
+from ftray.base.serialization.codec import serialize, serialize_function
+from ftray.base.wire.threads import start_thread
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
-from ftray.serialization.codec import serialize, serialize_function
-from ftray.tasks.dispatch import ClassQueue
+from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.shell.objects.call_sites import call_site
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.tasks.dispatch import ClassQueue
 from ftray.util.arrivals import Arrivals
 from ftray.util.call_engine import CallEngine, is_plain_function
 from ftray.util.errors import as_raised, remote_traceback
@@ -52,10 +56,6 @@ from ftray.util.executor_calls import (
     name_of,
 )
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
-from ftray.wire.threads import start_thread
-from ftray.worker.core import Core, core_or_none
-from ftray.worker.objects.call_sites import call_site
-from ftray.worker.objects.refs import ObjectRef
 
 log = logging.getLogger("concurrent.futures")
 """The standard executors' logger, which reports initializer failures."""

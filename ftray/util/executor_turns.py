@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 
 REFUSED = b"\x00ftr: this call is not next \xa7\x1c\xe3\x58\x0b\x96\x4d\xf2"
 """The result of a refused call."""

@@ -12,9 +12,9 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Self
 
-from ftray import system
-from ftray.wire.metrics import Descriptor, Kind, Labels
-from ftray.worker.runtime.metrics import recorder
+from ftray.base import system
+from ftray.base.wire.metrics import Descriptor, Kind, Labels
+from ftray.owner.shell.runtime.metrics import recorder
 
 __all__ = ["Counter", "Gauge", "Histogram"]
 

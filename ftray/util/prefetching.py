@@ -1,6 +1,6 @@
 """`prefetch`: copies objects to nodes before they are needed there.
 
-Role: shell on the public API; `worker/objects/prefetching.py` does the work.
+Role: shell on the public API; `owner/shell/objects/prefetching.py` does the work.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any
 from ftray.api.context import nodes as all_nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs
-from ftray.ids import without_addresses
-from ftray.wire.threads import start_thread
-from ftray.worker.core import Core
-from ftray.worker.objects.prefetching import Prefetch
-from ftray.worker.objects.refs import ObjectRef
+from ftray.base.ids import without_addresses
+from ftray.base.wire.threads import start_thread
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.prefetching import Prefetch
+from ftray.owner.shell.objects.refs import ObjectRef
 
 
 def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[str] | None = None) -> Future[None]:

@@ -26,16 +26,16 @@ from ftray.api.calls.options import check_integer
 from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
+from ftray.base.ids import TASK_ID_BYTES
+from ftray.base.serialization.pickler import registered
+from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import ActorDiedError, FtrayError, SerializationError
-from ftray.ids import TASK_ID_BYTES
-from ftray.serialization.pickler import registered
+from ftray.owner.shell.objects.refs import ObjectRef, unreported
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.submission.actor_errors import ended_on_purpose
 from ftray.util.queue_channel import GET, PUT, USE_CALL, ActorEnds, HandleEnd
 from ftray.util.queue_items import Answer, QueueItems
 from ftray.util.serialization import program_serializers
-from ftray.wire.user_signals import raised_by_handler, uninterrupted
-from ftray.worker.objects.refs import ObjectRef, unreported
-from ftray.worker.runtime.context import current_task
-from ftray.worker.submission.actor_errors import ended_on_purpose
 
 GRACE_PERIOD_S = 5.0
 CHECKPOINT_EVERY = 1_000
@@ -320,7 +320,7 @@ class Queue:
 def _in_local_mode() -> bool:
     """Whether the session is in local mode. There, no process can die, and only a coroutine can wait without blocking
     the program."""
-    from ftray.api.local.core import LocalCore  # few programs need it
+    from ftray.driver.local.core import LocalCore  # few programs need it
 
     return isinstance(get_core(), LocalCore)
 

@@ -28,15 +28,15 @@ from contextlib import suppress
 from struct import Struct
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
 from ftray.api.objects import get
+from ftray.base import system
+from ftray.base.portability.platforms import READABLE
+from ftray.base.serialization.codec import deserialize, serialize
+from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import FtrayError, SerializationError
-from ftray.portability.platforms import READABLE
-from ftray.serialization.codec import deserialize, serialize
-from ftray.tasks.actor_calls import ALIVE
+from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.tasks.actor_calls import ALIVE
 from ftray.util.queue_items import QueueItems
-from ftray.wire.user_signals import raised_by_handler
-from ftray.worker.core import Core, core_or_none
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

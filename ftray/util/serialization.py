@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any, TextIO
 
 from ftray.api.calls.options import check_integer
-from ftray.serialization.codec import attempt
-from ftray.serialization.diagnostics import culprits, describe_error
-from ftray.serialization.pickler import registered
+from ftray.base.serialization.codec import attempt
+from ftray.base.serialization.diagnostics import culprits, describe_error
+from ftray.base.serialization.pickler import registered
 
 _FIXED = (type(None), bool, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, type)
 """Types that pickle handles before it consults any hook."""

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftray.base.serialization.codec import set_default_ref_loader
+from ftray.base.wire.messages import ClientQuery, ClientReply, ReportAtExit
+from ftray.base.wire.queries import Handlers
 from ftray.gcs.client import GcsClient
-from ftray.serialization.codec import set_default_ref_loader
-from ftray.waits.facts import ProcessFacts, ProcessFactsWanted
-from ftray.waits.notices import Notice, Spilled
-from ftray.wire.messages import ClientQuery, ClientReply, ReportAtExit
-from ftray.wire.queries import Handlers
-from ftray.worker.core import Core
+from ftray.operations.waits.facts import ProcessFacts, ProcessFactsWanted
+from ftray.operations.waits.notices import Notice, Spilled
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.rpc import import_paths
+from ftray.owner.shell.rpc.gcs_access import GcsAccess
+from ftray.owner.shell.rpc.raylet_client import LogSink, TraceSink
+from ftray.owner.shell.runtime.metrics import Reporter
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.wiring import Submission
 from ftray.worker.diagnostics import hints
 from ftray.worker.diagnostics.wait_facts import FactReporter
-from ftray.worker.rpc import import_paths
-from ftray.worker.rpc.gcs_access import GcsAccess
-from ftray.worker.rpc.raylet_client import LogSink, TraceSink
-from ftray.worker.runtime.metrics import Reporter
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission_wiring import Submission
 
 if TYPE_CHECKING:
     from ftray.worker.diagnostics.introspection import Introspector

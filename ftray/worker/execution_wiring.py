@@ -10,15 +10,30 @@ import pickle
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ftray import system
-from ftray.durable.caller.keeping import Keepers, KeptReferences
-from ftray.serialization.package_versions import module_name_of
+from ftray.base import system
+from ftray.base.serialization.package_versions import module_name_of
+from ftray.base.wire import messages
+from ftray.base.wire.durable_calls import split_key
+from ftray.base.wire.fence_messages import LeaseSettled, SettleLease
+from ftray.base.wire.task_messages import PauseOutput
+from ftray.features.durable.caller.keeping import Keepers, KeptReferences
+from ftray.features.succession.worker.crashed_callers import CrashedCallers
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.objects.waste_hints import LIBRARIES
+from ftray.owner.shell.rpc.function_table import FunctionTable
+from ftray.owner.shell.rpc.gcs_access import GcsAccess
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.callbacks import Callbacks
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
+from ftray.owner.shell.submission.awaited_work import AwaitedWork
+from ftray.owner.shell.submission.cancellation import TaskCanceller
+from ftray.owner.shell.submission.costs import OwnerCosts
+from ftray.owner.shell.submission.placement_groups import GroupWatcher
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.store.scoreboard import Scoreboard
-from ftray.succession.worker.crashed_callers import CrashedCallers
-from ftray.wire import messages
-from ftray.wire.durable_calls import split_key
-from ftray.wire.fence_messages import LeaseSettled, SettleLease
-from ftray.wire.task_messages import PauseOutput
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
@@ -49,25 +64,10 @@ from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
 from ftray.worker.execution.usage_meter import UsageMeter
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.objects.waste_hints import LIBRARIES
-from ftray.worker.rpc.function_table import FunctionTable
-from ftray.worker.rpc.gcs_access import GcsAccess
-from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.callbacks import Callbacks
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorSubmitter
-from ftray.worker.submission.awaited_work import AwaitedWork
-from ftray.worker.submission.cancellation import TaskCanceller
-from ftray.worker.submission.costs import OwnerCosts
-from ftray.worker.submission.placement_groups import GroupWatcher
-from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
-    from ftray.succession.worker.ownership_transfer import OwnershipTransfer
-    from ftray.wire import query_answers
+    from ftray.base.wire import query_answers
+    from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
 
 log = logging.getLogger("ftray.worker")
 
@@ -102,7 +102,7 @@ class Execution:
             trace_worker(runtime, raylet, functions.task_name)
 
         def start_durable(spec: messages.ActorCreation, load: LoadArguments) -> ActorMode:
-            from ftray.durable.actor.startup import Submitters, start_durable  # few actors are durable
+            from ftray.features.durable.actor.startup import Submitters, start_durable  # few actors are durable
 
             kept = KeptReferences(runtime, peers, keepers, state.actor_id)
             submitters = Submitters(function_table, submitter, actors, canceller, groups)

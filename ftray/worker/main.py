@@ -12,35 +12,35 @@ import traceback
 
 import msgspec
 
-from ftray import system
-from ftray.ids import content_hash
+from ftray.base import system
+from ftray.base.ids import content_hash
+from ftray.base.wire.handover import Arrivals
+from ftray.base.wire.handshake import ROLE_PEER, ROLE_TASK
+from ftray.base.wire.internal_errors import EXIT_STATUS, end_worker
+from ftray.base.wire.loop import TrioLoop
+from ftray.base.wire.messages import RegisterClient
+from ftray.base.wire.process_endpoints import worker_socket
+from ftray.base.wire.reactor import Handler, Link
+from ftray.base.wire.resolver import NAMES
+from ftray.base.wire.user_signals import raised_by_handler
+from ftray.owner.shell.core import Core, set_core
+from ftray.owner.shell.rpc import import_paths
+from ftray.owner.shell.runtime import fork_guard
+from ftray.owner.shell.runtime.start import WorkerStart
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import block
 from ftray.store.arena import Arena
 from ftray.store.private_maps import libc
 from ftray.store.scoreboard import map_scoreboard
-from ftray.wire.handover import Arrivals
-from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
-from ftray.wire.internal_errors import EXIT_STATUS, end_worker
-from ftray.wire.loop import TrioLoop
-from ftray.wire.messages import RegisterClient
-from ftray.wire.process_endpoints import worker_socket
-from ftray.wire.reactor import Handler, Link
-from ftray.wire.resolver import NAMES
-from ftray.wire.user_signals import raised_by_handler
 from ftray.worker import log_delivery
 from ftray.worker.actor_host.host import exit_uncleanly
 from ftray.worker.assembly import assemble, begin
-from ftray.worker.core import Core, set_core
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import allow_profiling, install_stack_signal
 from ftray.worker.execution.environment import imitate_worker
 from ftray.worker.execution.printing import OutputCapture, TaskStream, wrap_streams
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution_wiring import Execution
-from ftray.worker.rpc import import_paths
-from ftray.worker.runtime import fork_guard
-from ftray.worker.runtime.start import WorkerStart
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import block
 
 OOM_SCORE = "500"
 """Added to a worker's kernel OOM score, where 1,000 stands for all memory."""

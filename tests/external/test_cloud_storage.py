@@ -19,10 +19,10 @@ from support.processes import run_driver, wait_until
 from support.s3_server import BUCKET, Proxy
 from support.storage_contract import KEY, VALUE, BucketContract
 
-from ftray.checkpoints import url_storage
-from ftray.checkpoints.directory import Directory
-from ftray.checkpoints.progress_files import ProgressFiles
 from ftray.cluster_utils import free_ports
+from ftray.features.checkpoints import url_storage
+from ftray.features.checkpoints.directory import Directory
+from ftray.features.checkpoints.progress_files import ProgressFiles
 
 AZURITE = shutil.which("azurite-blob")
 AZURE_KEY = base64.b64encode(b"a key for tests").decode()

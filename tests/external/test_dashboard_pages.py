@@ -17,11 +17,11 @@ from support.dashboard_scene import MARKUP, Cache, featurize, play
 from support.processes import freeze, wait_until
 
 import ftray
-from ftray.admin.task_stream import read_attempts
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base.wire.tokens import Tokens
 from ftray.cluster_utils import Cluster
+from ftray.operations.admin.task_stream import read_attempts
 from ftray.util.state import get_task
-from ftray.wire.tokens import Tokens
 
 pytestmark = [
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),

@@ -157,7 +157,7 @@ check("refs = []\\nfor SIZES in ([3], [4]): refs.append(task.remote())\\nftray.g
 
 def test_an_edited_project_is_sent_again(tmp_path):
     code = """
-from ftray.api.startup import project_packing
+from ftray.driver import project_packing
 from ftray.cluster_utils import Cluster
 project_packing.witness_of = lambda times_ns: None  # The node uses a copy, as on another machine.
 for name in ("site-packages", "app"):

@@ -16,9 +16,9 @@ from support.s3_server import BUCKET, WEED, Proxy, environment, seaweedfs, set_i
 from support.storage_contract import BucketContract
 
 import ftray
-from ftray.checkpoints import merging
-from ftray.checkpoints.deadlines import ANSWER_S
 from ftray.exceptions import CheckpointError
+from ftray.features.checkpoints import merging
+from ftray.features.checkpoints.deadlines import ANSWER_S
 
 pytestmark = [
     pytest.mark.skipif(not WEED, reason="needs SeaweedFS: weed on PATH, or FTRAY_TEST_WEED"),

@@ -20,7 +20,7 @@ from support.processes import MARK, check_drained, kill_marked, marked, session_
 from support.release_cluster import extract
 
 import ftray
-from ftray.session.launcher import NodeProcess
+from ftray.raylet.session.launcher import NodeProcess
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 from playwright.sync_api import expect, sync_playwright
 
-from ftray.dashboard.credentials import Credentials
+from ftray.operations.dashboard.credentials import Credentials
 
 expect.set_options(timeout=20_000)
 

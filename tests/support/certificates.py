@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from ftray.admin import certificates
+from ftray.operations.admin import certificates
 
 
 def made(folder: Path) -> str:

@@ -17,9 +17,9 @@ import pytest
 from support.processes import check_drained, held, wait_for_none
 
 import ftray
+from ftray.base.wire.endpoints import split_address
 from ftray.cluster_utils import Cluster
-from ftray.wire.endpoints import split_address
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 VARIABLE = "TESTS_THROUGH_CLIENT"
 REPLACES_SESSIONS = VARIABLE in os.environ

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 from support.processes import environ_without_settings
 
-from ftray.session.dir_lock import start_ticks
+from ftray.raylet.session.dir_lock import start_ticks
 
 TIMEOUT_S = 40
 

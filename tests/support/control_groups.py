@@ -17,8 +17,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ftray import system
-from ftray.memory.logic.control_groups import groups_of
+from ftray.base import system
+from ftray.raylet.memory.logic.control_groups import groups_of
 
 LIMIT_S = 10.0
 LIMITS = {

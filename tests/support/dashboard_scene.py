@@ -12,13 +12,13 @@ from typing import Any
 from support.processes import wait_until
 
 import ftray
-from ftray.admin.archive import ArchiveReader
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.history import incidents, read_history
-from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.tables import Table
 from ftray.job_submission import JobSubmissionClient
+from ftray.operations.admin.archive import ArchiveReader
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.history import incidents, read_history
+from ftray.operations.admin.locating import locate
 from ftray.util.placement_group import placement_group
 from ftray.util.state import list_tasks
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ftray.durable.log.records import DurableLog
-from ftray.durable.pickling.actor_state import StateCodec
+from ftray.features.durable.log.records import DurableLog
+from ftray.features.durable.pickling.actor_state import StateCodec
 
 BYTES_MAX = 8 << 20
 

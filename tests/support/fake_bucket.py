@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 import errno
 
-from ftray.checkpoints.storage import Stat
+from ftray.features.checkpoints.storage import Stat
 
 EXPIRED = PermissionError("The provided token has expired.")
 DENIED = PermissionError("Access Denied")

@@ -44,17 +44,17 @@ PRELOADED = {
         "ftray.raylet.joining",
         "ftray.raylet.autoscaling.host",
         "ftray.raylet.admin.archive",
-        "ftray.durable.node.replica",
+        "ftray.features.durable.node.replica",
         "ftray.raylet.gcs_host",
         "ftray.worker.main",
         "ftray.api.remote_function",
         "ftray.api.actor",
-        "ftray.durable.actor.startup",
+        "ftray.features.durable.actor.startup",
         "asyncio",
         "pytest",  # A worker imports the test module whose function it runs.
     ),
     "command": ("ftray.cli.start", "ftray.cli.stop", "ftray.cli.status", "ftray.cli.listing", "ftray.cli.heads"),
-    "driver": ("ftray.api.lifecycle", "ftray.api.startup.joining", "ftray.api.objects", "ftray.api.remote_function"),
+    "driver": ("ftray.api.lifecycle", "ftray.driver.joining", "ftray.api.objects", "ftray.api.remote_function"),
 }
 """By kind of process, the modules that its server imports."""
 COLD_WORDS = {"--block", "chaos", "microbenchmark", "run", "sim", "slurm"}

@@ -72,7 +72,7 @@ def run_as(system, code, *arguments, env=None, exit_code=0, **options):
 
 
 def pretend(system):
-    assert system in SYSTEMS and "ftray.system" not in sys.modules
+    assert system in SYSTEMS and "ftray.base.system" not in sys.modules
     for name in LIBRARIES:
         importlib.import_module(name)
     _remove(ONLY_LINUX)

@@ -80,7 +80,7 @@ def wait_for_text(path: str | Path, timeout_s: float = 20.0) -> str:
 
 def once_blocked(act: Callable[[], Any]) -> threading.Thread:
     """Starts a thread that acts when the calling one waits in `get` or `wait`."""
-    from ftray.worker.runtime.waiting import wait_events
+    from ftray.owner.shell.runtime.waiting import wait_events
 
     caller = threading.get_ident()
 
@@ -129,7 +129,7 @@ def is_running(pid: int) -> bool:
 
 def freeze(pid: int) -> None:
     """Returns when the process stands still, which is some time after SIGSTOP."""
-    from ftray.session.signals import is_stopped
+    from ftray.raylet.session.signals import is_stopped
 
     os.kill(pid, signal.SIGSTOP)
     wait_until(lambda: is_stopped(pid), what=f"process {pid} stands still")
@@ -286,7 +286,7 @@ def run_driver(
 
 def entries_left() -> dict[str, Any]:
     """References that this process's table still has (those pickled out of band are pinned for good, and left out)."""
-    from ftray.worker.core import get_core
+    from ftray.owner.shell.core import get_core
 
     core = get_core()
     gc.collect()
@@ -303,7 +303,7 @@ def entries_left() -> dict[str, Any]:
 def held() -> dict[str, Any]:
     """All that this driver and its node's store hold: empty once a program has dropped everything."""
     from ftray.api.context import ask_raylet
-    from ftray.worker.core import get_core
+    from ftray.owner.shell.core import get_core
 
     entries = entries_left()
     core = get_core()
@@ -319,7 +319,7 @@ def held() -> dict[str, Any]:
 
 def pushed(ref: Any) -> tuple[Any, Any] | None:
     """The lease on which the task of a reference is in flight, and the task's record."""
-    from ftray.worker.core import get_core
+    from ftray.owner.shell.core import get_core
 
     core = get_core()
     task = core.submitter.table.find(ref.binary()[:16])

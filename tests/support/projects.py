@@ -96,8 +96,8 @@ def _drive(folder: str, arguments: list[str], variables: dict[str, str], log: st
 
 PRELOADED = (
     "ftray.api.lifecycle",
-    "ftray.api.startup.joining",
-    "ftray.checkpoints.api.functions",
+    "ftray.driver.joining",
+    "ftray.features.checkpoints.api.functions",
     "ftray.api.remote_function",
 )
 

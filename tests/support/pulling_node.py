@@ -11,7 +11,10 @@ from typing import Any
 import pytest
 import trio
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.messages import PinObjects, RegisterClient
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.store_messages import RemoteLocation
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.services import Services
@@ -20,9 +23,6 @@ from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.store.arena import Arena
-from ftray.wire.messages import PinObjects, RegisterClient
-from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import RemoteLocation
 
 OBJECT = b"o" * 20
 SIZE = 4096

@@ -21,14 +21,14 @@ from typing import Any, TypeVar
 
 from support.pidfds import pidfd_open
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_TASK, ROLE_TOOL
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import AnyCommand
 from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_CLIENT, ROLE_TASK, ROLE_TOOL
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.reactor import Link, Reactor
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 20.0

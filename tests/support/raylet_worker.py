@@ -14,10 +14,10 @@ from pathlib import Path
 
 import msgspec
 
-from ftray.config import Config
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_CLIENT, ROLE_TASK
-from ftray.wire.reactor import Handler, Link, Reactor
+from ftray.base.config import Config
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_TASK
+from ftray.base.wire.reactor import Handler, Link, Reactor
 from ftray.worker.execution.shutdown import PROCESS_NAME
 
 

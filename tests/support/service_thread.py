@@ -9,8 +9,8 @@ from typing import Any
 
 import trio
 
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.services import Services
-from ftray.wire.reactor import Reactor
 
 
 class ServiceThread:

@@ -15,10 +15,10 @@ import coverage
 ROOT = Path(__file__).resolve().parents[2]
 AREAS = {
     "recovery": (
-        "worker/submission/recovery.py", "worker/submission/resubmission.py", "lineage/reconstruction.py",
-        "lineage/table.py", "lineage/references.py", "ownership/objects.py",
+        "owner/shell/submission/recovery.py", "owner/shell/submission/resubmission.py", "owner/lineage/table.py",
+        "owner/lineage/reconstruction.py", "owner/lineage/references.py", "owner/references/objects.py",
     ),
-    "ownership": ("ownership/*.py", "lineage/*.py", "tasks/*.py"),
+    "ownership": ("owner/references/*.py", "owner/lineage/*.py", "owner/tasks/*.py"),
     "pulls": (
         "raylet/objects/pull_manager.py", "raylet/objects/transfers.py", "raylet/objects/copy_search.py",
         "raylet/objects/partial_object.py", "store/pull_queue.py",

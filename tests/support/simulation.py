@@ -8,7 +8,7 @@
 
 The body runs in a forked process, where `time.sleep` and `wait_until` use virtual time. Files are real, so tasks and
 the driver can signal each other through `tmp_path`. `os.getpid`, `os.kill` and `os._exit` are real too: use
-`ftray.system`. The test also fails if the runtime logs an error, hangs, or leaks anything.
+`ftray.base.system`. The test also fails if the runtime logs an error, hangs, or leaks anything.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ import signal
 import pytest
 from support.processes import wait_until
 
+from ftray.base.config import Config
+from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND
+from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.programs import Shape
-from ftray.config import Config
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.runner import CRASH, simulate
 from ftray.sim.cluster.scenario import Layout
-from ftray.wire.domains import MARKET_LABEL, ON_DEMAND
-from ftray.wire.tool_client import ToolClient
 
 LOG_LINES = 60
 TIMEOUT_S = 60.0

@@ -1,4 +1,4 @@
-"""The tests that every back end of checkpoint directories must pass (`ftray/checkpoints/storage.py`)."""
+"""The tests that every back end of checkpoint directories must pass (`ftray/features/checkpoints/storage.py`)."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from ftray.checkpoints import formats, url_storage
-from ftray.checkpoints.catalog import delete_checkpoints, list_checkpoints
-from ftray.checkpoints.directory import Directory
-from ftray.checkpoints.formats import Record
-from ftray.checkpoints.locations import open_storage
-from ftray.checkpoints.progress_files import ProgressFiles
-from ftray.checkpoints.pruning import prune_checkpoints
-from ftray.checkpoints.store import CheckpointStore
 from ftray.exceptions import CheckpointError
+from ftray.features.checkpoints import formats, url_storage
+from ftray.features.checkpoints.catalog import delete_checkpoints, list_checkpoints
+from ftray.features.checkpoints.directory import Directory
+from ftray.features.checkpoints.formats import Record
+from ftray.features.checkpoints.locations import open_storage
+from ftray.features.checkpoints.progress_files import ProgressFiles
+from ftray.features.checkpoints.pruning import prune_checkpoints
+from ftray.features.checkpoints.store import CheckpointStore
 
 GROUP = formats.group_of("f")
 KEY = b"k" * 16

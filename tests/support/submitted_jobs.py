@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from support.processes import wait_until
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobDetails, JobSubmissionClient
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 
 
 def connect(cluster: Cluster) -> ClusterConnection:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import types
 import typing
 
-from ftray.wire.task_messages import TaskOptions
+from ftray.base.wire.task_messages import TaskOptions
 
 FIELDS = TaskOptions.__struct_fields__
 _SAMPLES = {bool: True, int: 7, float: 2.5, str: "text", bytes: b"bytes"}

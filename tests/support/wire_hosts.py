@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from ftray import system
-from ftray.config import Config
-from ftray.wire import reactor as reactor_module
-from ftray.wire.handshake import ROLE_CLIENT, ClientHandshake
-from ftray.wire.messages import Message
-from ftray.wire.reactor import Link, Reactor
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.wire import reactor as reactor_module
+from ftray.base.wire.handshake import ROLE_CLIENT, ClientHandshake
+from ftray.base.wire.messages import Message
+from ftray.base.wire.reactor import Link, Reactor
 
 TOKEN = b"token" * 6
 CLUSTER = b"c" * 16
@@ -26,7 +26,7 @@ ROUNDS_MAX = 10_000
 
 
 class Clock:
-    """Stands in for `ftray.system` in the reactor: only the clock differs."""
+    """Stands in for `ftray.base.system` in the reactor: only the clock differs."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0

@@ -15,7 +15,7 @@ import msgspec
 
 from ftray.api.calls.options import backpressure_limit, exception_names, return_count
 from ftray.api.calls.signatures import Arity, signature_of, text_of
-from ftray.wire.task_messages import TaskOptions
+from ftray.base.wire.task_messages import TaskOptions
 
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
 """Special methods that other code probes for on a handle, or that make no sense as remote calls. (The first one

@@ -10,13 +10,13 @@ from __future__ import annotations
 import msgspec
 
 from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.base.ids import return_id
+from ftray.base.wire.messages import ActorCreation
 from ftray.gcs.state.commands import JobKvPut, RegisterActor
 from ftray.gcs.state.namespaces import SOLE_PARENTS
 from ftray.gcs.state.tables import Table
-from ftray.ids import return_id
-from ftray.wire.messages import ActorCreation
-from ftray.worker.core import Core
-from ftray.worker.runtime.waiting import Answer, Callback
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.runtime.waiting import Answer, Callback
 
 
 def have_adopted(core: Core, parent_id: bytes, creation: ActorCreation, register: RegisterActor) -> RegisterActor:

@@ -20,17 +20,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray import system
 from ftray.api.calls.redefinitions import Watch
-from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
-from ftray.serialization.pickler import ValuePickler, noting_pinned
-from ftray.tasks.records import FunctionInfo
-from ftray.waits.waste import STEP_MIN_S
-from ftray.wire.user_signals import deferred
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef, check_current
-from ftray.worker.objects.waste_hints import Argument
-from ftray.worker.runtime.interrupts import deliver_after_pickling
+from ftray.base import system
+from ftray.base.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
+from ftray.base.serialization.pickler import ValuePickler, noting_pinned
+from ftray.base.wire.user_signals import deferred
+from ftray.operations.waits.waste import STEP_MIN_S
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef, check_current
+from ftray.owner.shell.objects.waste_hints import Argument
+from ftray.owner.shell.runtime.interrupts import deliver_after_pickling
+from ftray.owner.tasks.records import FunctionInfo
 
 Packed = tuple[bytes, tuple[tuple[int | str, bytes], ...], tuple[bytes, ...], list[Any]]
 NOTHING: Packed = (b"", (), (), [])

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 
-from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.base import system
+from ftray.base.wire.placement import SCALE_DOWN, is_driver_node
 from ftray.exceptions import CopiesUnavailableError
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.wire.placement import SCALE_DOWN, is_driver_node
-from ftray.worker.core import Core
+from ftray.owner.shell.core import Core
 
 POLL_S = 0.02
 POLLS_MAX = 250
@@ -68,7 +68,7 @@ def keep_put(core: Core, object_id: bytes, count: int) -> None:
 
 def _nodes_in_gcs(core: Core) -> tuple[int, int]:
     """Counts the nodes that can keep copies, and the preempted spot nodes. Scaled-down nodes are not replaced."""
-    from ftray.wire.domains import SPOT, market_of  # Few programs need it.
+    from ftray.base.wire.domains import SPOT, market_of  # Few programs need it.
 
     def is_taken(node: NodeRecord) -> bool:
         return market_of(node.labels) == SPOT and not node.draining.startswith(SCALE_DOWN)

@@ -13,8 +13,8 @@ from ftray.api.calls.options import resource_needs
 from ftray.api.calls.placing import fallback_selectors
 from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.strategies import rules_of_selector
-from ftray.wire.placement import Where, is_driver_node, labels_of
-from ftray.worker.core import Core
+from ftray.base.wire.placement import Where, is_driver_node, labels_of
+from ftray.owner.shell.core import Core
 
 
 def with_fallback(core: Core, options: Mapping[str, Any], default_cpus: float) -> Mapping[str, Any]:

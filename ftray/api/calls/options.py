@@ -13,12 +13,12 @@ from functools import partial
 from numbers import Real
 from typing import Any
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.task_messages import DYNAMIC, STREAMING, TaskOptions
+from ftray.base.wire.text import is_text
 from ftray.exceptions import UsageTypeError, UsageValueError, did_you_mean
+from ftray.raylet.scheduling.resources import parse_resources
 from ftray.runtime_env import RuntimeEnv
-from ftray.scheduling.resources import parse_resources
-from ftray.wire.task_messages import DYNAMIC, STREAMING, TaskOptions
-from ftray.wire.text import is_text
 
 NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
 NO_BOUND = -1

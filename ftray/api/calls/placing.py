@@ -16,10 +16,10 @@ from ftray.api.strategies import (
     rules_of,
     rules_of_selector,
 )
+from ftray.base.ids import BUNDLE, GROUP_ID_BYTES, group_resource
+from ftray.base.wire.placement import SPILLS, Where
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource
-from ftray.wire.placement import SPILLS, Where
-from ftray.worker.runtime.state import current
+from ftray.owner.shell.runtime.state import current
 
 PLACE = 0.001
 """The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""

@@ -11,15 +11,12 @@ from zlib import crc32
 
 import msgspec
 
-from ftray import system
 from ftray.api.calls.progress_arguments import ProgressArguments
 from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.exceptions import ProgressError
-from ftray.gcs.state.tables import JobState
-from ftray.tasks.progress_values import Values, in_parts
-from ftray.wire.peer_messages import PeerQuery
-from ftray.wire.process_endpoints import ProcessEndpoint, driver_socket, format_process_endpoint
-from ftray.wire.progress_queries import (
+from ftray.base import system
+from ftray.base.wire.peer_messages import PeerQuery
+from ftray.base.wire.process_endpoints import ProcessEndpoint, driver_socket, format_process_endpoint
+from ftray.base.wire.progress_queries import (
     PART_BYTES,
     STALE_BASE,
     LoadProgress,
@@ -31,9 +28,12 @@ from ftray.wire.progress_queries import (
     SaveProgress,
     Turn,
 )
-from ftray.worker.core import Core
-from ftray.worker.runtime.context import TaskContext
-from ftray.worker.runtime.waiting import Answer, block
+from ftray.exceptions import ProgressError
+from ftray.gcs.state.tables import JobState
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.runtime.context import TaskContext
+from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.tasks.progress_values import Values, in_parts
 
 Address = tuple[bytes, str]
 POOL_PAUSES_S = (0.001, 0.01, 0.1, 1.0, 4.0)
@@ -129,7 +129,7 @@ class KeeperClient:
         is_of_earlier_run = not first.rank
         if data and turn is not None and turn.checkpoint is not None:
             # Only jobs with checkpoints import their modules.
-            from ftray.checkpoints.api.progress_evidence import may_continue
+            from ftray.features.checkpoints.api.progress_evidence import may_continue
 
             if not may_continue(self._core, turn.checkpoint[0], values.basis, is_of_earlier_run):
                 return Values()
@@ -161,7 +161,7 @@ class KeeperClient:
         if (turn := self._turn(keeper, saves=True, digest=digest)) is None:
             return True
         if self._core.checkpoints is not None:
-            from ftray.checkpoints.api.progress_evidence import commit_basis
+            from ftray.features.checkpoints.api.progress_evidence import commit_basis
 
             values.basis = commit_basis(self._core, turn.checkpoint[0] if turn.checkpoint else None)
         if turn.checkpoint is None and self._warns_of_restart:

@@ -25,11 +25,11 @@ from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, No
 from typing import Any
 from weakref import WeakSet
 
-from ftray import system
-from ftray.config import Config
-from ftray.serialization.pickler import is_ndarray, registered
-from ftray.serialization.places import UNBOUND, space_of
-from ftray.serialization.reached_code import (
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.serialization.pickler import is_ndarray, registered
+from ftray.base.serialization.places import UNBOUND, space_of
+from ftray.base.serialization.reached_code import (
     is_of_library,
     is_sent_by_value,
     names_changed_by,

@@ -14,15 +14,15 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftray import system
 from ftray.api.cluster.restarts import Restart, read_restart
+from ftray.base import system
+from ftray.base.ids import PREFIX_BYTES
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code
-from ftray.ids import PREFIX_BYTES
-from ftray.worker.core import Core
-from ftray.worker.runtime.context import TaskContext
-from ftray.worker.runtime.waiting import Answer, block
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.runtime.context import TaskContext
+from ftray.owner.shell.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray.durable")
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from ftray.api.actor_handles import ActorHandle
     from ftray.api.generators import ObjectRefGenerator
     from ftray.api.remote_function import RemoteFunction
-    from ftray.worker.objects.refs import ObjectRef
+    from ftray.owner.shell.objects.refs import ObjectRef
 
     P = ParamSpec("P", default=...)
     R = TypeVar("R", default=Any)

@@ -24,16 +24,16 @@ from typing import Any
 from ftray.api.calls.arguments import serialize_code, serialize_watched
 from ftray.api.calls.redefinitions import Variable, Watch, is_plain_record, keys_of, watch_of
 from ftray.api.objects import put
+from ftray.base.ids import content_hash
+from ftray.base.serialization.codec import attempt, serialize_function
+from ftray.base.serialization.pickler import ValuePickler
+from ftray.base.serialization.places import UNBOUND
 from ftray.exceptions import SerializationError
-from ftray.ids import content_hash
-from ftray.serialization.codec import attempt, serialize_function
-from ftray.serialization.pickler import ValuePickler
-from ftray.serialization.places import UNBOUND
-from ftray.tasks.records import FunctionInfo
-from ftray.worker.core import Core
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.call_sites import call_site
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.tasks.records import FunctionInfo
 from ftray.worker.execution.variables import with_holders
-from ftray.worker.objects.call_sites import call_site
-from ftray.worker.objects.refs import ObjectRef
 
 PIECE_BYTES_MAX = 4 << 10
 """A larger piece is an object of its own, which a worker fetches once."""

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from ftray.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, Tables
-from ftray.admin.node_queries import NodeReply
-from ftray.api.local.core import LocalCore
+from ftray.driver.local.core import LocalCore
 from ftray.gcs.state.tables import Table
-from ftray.worker.core import Core
+from ftray.operations.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, Tables
+from ftray.operations.admin.node_queries import NodeReply
+from ftray.owner.shell.core import Core
 
 
 def session_connection(core: Core, timeout_s: float = TIMEOUT_S) -> ClusterConnection:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import nodes
 from ftray.api.entry import running_core
+from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
-from ftray.wire.placement import LAUNCH_LABEL
 
 
 def reachable_cpus() -> float:

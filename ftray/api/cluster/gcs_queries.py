@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftray.ids import host_of
-from ftray.wire.placement import is_driver_node
-from ftray.worker.core import Core
-from ftray.worker.runtime.waiting import Answer
+from ftray.base.ids import host_of
+from ftray.base.wire.placement import is_driver_node
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.runtime.waiting import Answer
 
 
 def ask_gcs(core: Core, what: str, request: Callable[..., object], *arguments: Any) -> Any:

@@ -9,11 +9,11 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ftray.api.startup.init_arguments import check_new_node
-from ftray.api.startup.init_types import folder_of, warn_ignored
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.driver.init_arguments import check_new_node
+from ftray.driver.init_types import folder_of, warn_ignored
 from ftray.exceptions import did_you_mean
-from ftray.session.spec import NodeSpec
+from ftray.raylet.session.spec import NodeSpec
 
 log = logging.getLogger("ftray")
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from ftray.api.display.output import OutputPrinter, columns_of
 from ftray.api.display.screen import OutputLine
-from ftray.wire.text import colours_wanted
+from ftray.base.wire.text import colours_wanted
 
 LINE_PERIOD_S = 10.0
 BAR_COLUMNS_MIN = 5

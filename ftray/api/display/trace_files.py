@@ -11,7 +11,7 @@ import os
 import threading
 from typing import Any
 
-from ftray.private_files import make_private_folder, private_opener
+from ftray.base.private_files import make_private_folder, private_opener
 
 EVENTS = "events.jsonl"
 TRACE = "trace.json"

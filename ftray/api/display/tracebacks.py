@@ -8,9 +8,9 @@ as a bare type before the traceback (programs read it).
 
 from __future__ import annotations
 
+from ftray.base.serialization.errors import CHAIN_MAX, capture, describe_error, wants_full_tracebacks
+from ftray.base.wire.text import visible
 from ftray.exceptions import ActorDiedError, FtrayError, TaskError
-from ftray.serialization.errors import CHAIN_MAX, capture, describe_error, wants_full_tracebacks
-from ftray.wire.text import visible
 
 HEADLINE_CHARS_MAX = 200
 

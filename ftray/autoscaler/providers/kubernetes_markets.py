@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftray.wire.domains import MARKET_LABEL, ON_DEMAND, SPOT, ZONE_LABEL, market_of
+from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND, SPOT, ZONE_LABEL, market_of
 
 NOTICES_S = {
     "cloud.google.com/gke-spot": 15,

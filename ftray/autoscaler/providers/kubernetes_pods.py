@@ -19,9 +19,9 @@ import msgspec
 from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
 from ftray.autoscaler.providers.kubernetes_markets import at, labels_of, notice_s
 from ftray.autoscaler.spec import FilePath, NodeType
-from ftray.memory.logic.victims import HEAP_SHARE, MIB, STORE_SHARE
-from ftray.user_input.sizes import parse_size
-from ftray.wire.domains import MACHINE_LABEL, SPOT, market_of
+from ftray.base.user_input.sizes import parse_size
+from ftray.base.wire.domains import MACHINE_LABEL, SPOT, market_of
+from ftray.raylet.memory.logic.victims import HEAP_SHARE, MIB, STORE_SHARE
 
 CLUSTER_LABEL = "ftray.io/cluster"
 CLUSTER_ID_LABEL = "ftray.io/cluster-id"

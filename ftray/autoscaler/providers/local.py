@@ -27,10 +27,10 @@ import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers.local_machine import EXIT_CODE, PROCESS
-from ftray.private_files import private_opener
-from ftray.session import dir_lock
-from ftray.session.folders import SessionError, checked_root, default_root, remove_tree
-from ftray.session.launcher import python_command
+from ftray.base.private_files import private_opener
+from ftray.raylet.session import dir_lock
+from ftray.raylet.session.folders import SessionError, checked_root, default_root, remove_tree
+from ftray.raylet.session.launcher import python_command
 
 SPAWN_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 10.0

@@ -16,7 +16,7 @@ import threading
 import time
 from pathlib import Path
 
-from ftray.session import dir_lock
+from ftray.raylet.session import dir_lock
 
 PROCESS = "process"
 EXIT_CODE = "exit-code"

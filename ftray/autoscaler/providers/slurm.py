@@ -22,13 +22,13 @@ import msgspec
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers import slurm_jobs
 from ftray.autoscaler.providers.slurm_jobs import Job, NodeOptions, Options
-from ftray.private_files import make_private_folder
-from ftray.session.launcher import python_command
-from ftray.slurm.commands import NoAnswerError, SlurmError, call, one_line
+from ftray.base.private_files import make_private_folder
+from ftray.operations.slurm.commands import NoAnswerError, SlurmError, call, one_line
+from ftray.raylet.session.launcher import python_command
 
 __all__ = ["NodeOptions", "Options", "SlurmProvider", "create"]
 
-MAIN_MODULE = "ftray.slurm.launched"
+MAIN_MODULE = "ftray.operations.slurm.launched"
 LOG_TAIL_BYTES = 1024
 
 

@@ -15,7 +15,7 @@ import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, MachineState, ProviderError
 from ftray.autoscaler.spec import FilePath, NodeType
-from ftray.memory.logic.victims import HEAP_SHARE, MIB, STORE_BYTES_MIN, STORE_SHARE
+from ftray.raylet.memory.logic.victims import HEAP_SHARE, MIB, STORE_BYTES_MIN, STORE_SHARE
 
 LOG_NAME = "ftray-%j.log"
 DRAIN_S = 120

@@ -19,8 +19,8 @@ from pickle import PickleBuffer
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
-from ftray.serialization.libraries import reduce_by_content
-from ftray.worker.objects.refs import ObjectRef
+from ftray.base.serialization.libraries import reduce_by_content
+from ftray.owner.shell.objects.refs import ObjectRef
 
 WORK_MAX = 50_000
 """The most work for one value. A unit is one object, and takes a few microseconds."""
@@ -87,7 +87,7 @@ class _Reader:
             return b""
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
             return self.digest((value.shape, str(value.dtype), self._elements(value)))
-        if kind.__module__.startswith("ftray.checkpoints."):  # A large result has been replaced by its file's name.
+        if kind.__module__.startswith("ftray.features.checkpoints."):  # A large result is replaced by its file's name.
             raise _NoDigestError
         return self.digest(_reduced(value))
 

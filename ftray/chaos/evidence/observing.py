@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.worker.core import core_or_none
-from ftray.worker.runtime.observer import EVENTS, TaskObserver, process_observers
+from ftray.owner.shell.core import core_or_none
+from ftray.owner.shell.runtime.observer import EVENTS, TaskObserver, process_observers
 
 Guard = Callable[[Callable[..., object]], Callable[..., None]]
 """Makes a function report its exceptions as the harness's."""

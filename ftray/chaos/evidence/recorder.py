@@ -17,18 +17,18 @@ from types import FrameType
 from typing import Any
 
 import ftray
-from ftray import system
 from ftray.api import lifecycle
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask
 from ftray.chaos.evidence import variables
 from ftray.chaos.evidence.observing import Guard, observe
 from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
-from ftray.tasks.records import TaskRecord
-from ftray.wire.messages import ActorCreation, PushActorTask
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
-from ftray.worker.runtime.observer import TaskObserver
 
 FILES_MAX = 1_000
 SNAPSHOTS_FIRST = 8

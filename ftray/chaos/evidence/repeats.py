@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushTask
 from ftray.chaos.evidence.digests import digest_of
 from ftray.chaos.verdicts.repeats import Digests, Repeatable, Returned, StateChange
-from ftray.durable.actor.reads import saved_attributes
-from ftray.wire.messages import ActorCreation, PushTask
+from ftray.features.durable.actor.reads import saved_attributes
+from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.worker.execution.state import Push
-from ftray.worker.runtime.observer import TaskObserver
 
 BUDGET = 100_000
 """The initial budget, in the units of `digests.py`."""

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from ftray.api.cluster.restarts import Restart, record_restart
-from ftray.api.startup import joining
 from ftray.chaos.verdicts.facts import Fact
+from ftray.driver import joining
 
 
 def continue_job(facts: Iterable[Fact]) -> None:

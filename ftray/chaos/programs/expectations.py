@@ -13,11 +13,11 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
+from ftray.base.config import Config
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.oracle import item_ranges
 from ftray.chaos.programs.records import FaultSummary, Run
 from ftray.chaos.programs.steps import ALWAYS, BOXES, Program, Step, is_box
-from ftray.config import Config
 
 DEFAULT_RETRIES = Config().task_max_retries
 OOM_RETRIES = Config().task_oom_retries

@@ -21,7 +21,7 @@ import zlib
 import trio  #? trio
 
 import ftray
-from ftray import system  #? system
+from ftray.base import system #? system
 from ftray.chaos.programs import Probe, Reporter
 from ftray.util import DurableDict  #? billing
 from ftray.util import FtrayExecutor  #? surveys
@@ -32,7 +32,7 @@ from ftray.util.multiprocessing import Pool  #? surveys
 from ftray.util.queue import Empty, Full  #? relays
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
-from ftray.worker.core import get_core  #? drills
+from ftray.owner.shell.core import get_core  #? drills
 
 report = Reporter()  # records each run, and returns its attempt number
 """

@@ -22,9 +22,9 @@ from ftray.chaos.programs.records import Outcome, ProgressEvent, Run, Statement,
 from ftray.chaos.programs.rendering import Source, source_of
 from ftray.chaos.programs.steps import Program
 from ftray.exceptions import FtrayError, TaskError
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.user_calls import current_call
 from ftray.util.executor_calls import call_chunk
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.user_calls import current_call
 
 FILE_NAME = "<random program>"
 TEXT_CHARS_MAX = 2_000

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+from ftray.base.wire.node_queries import GetNode
 from ftray.chaos import node_leaks
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver_leaks import held
@@ -28,7 +29,6 @@ from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.target import DRAIN_S, FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.wire.node_queries import GetNode
 
 WEIGHTS = {Kind.KILL_NODE: 4, Kind.KILL_WORKER: 3, Kind.DRAIN: 2, Kind.FREEZE_NODE: 1}
 DELAYS_MS = (0, 0, 0, 0, 1, 3, 10, 30)

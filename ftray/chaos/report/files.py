@@ -17,7 +17,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-from ftray.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replacing, unique_beside, write_all
 from ftray.chaos.record import Run, encode
 from ftray.chaos.report.page import render
 

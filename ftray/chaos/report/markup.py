@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import html
 
-from ftray.wire.text import visible
+from ftray.base.wire.text import visible
 
 _EMPTY = ("meta", "link", "path", "line")
 """Void elements."""

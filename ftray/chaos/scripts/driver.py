@@ -30,7 +30,7 @@ from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import ERROR_LINES
 from ftray.chaos.verdicts.observation import Content, Observation, content_of, log_of
 from ftray.compat import child_variables
-from ftray.session import checkpoint_copies, signals
+from ftray.raylet.session import checkpoint_copies, signals
 
 ERRORS_BYTES = 16 << 10
 

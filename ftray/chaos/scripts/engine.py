@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.wire.node_queries import GetPending, GetStacks
 from ftray.chaos import compared_files, final_checks, judging, nemeses, task_marks
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.engine import STEP_S, Engine, InvalidRunError
@@ -42,9 +43,8 @@ from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.chaos.verdicts.observation import Observation
 from ftray.cluster_utils import Cluster
-from ftray.session import checkpoint_copies, scratch
-from ftray.session.machine import usable_cpus
-from ftray.wire.node_queries import GetPending, GetStacks
+from ftray.raylet.session import checkpoint_copies, scratch
+from ftray.raylet.session.machine import usable_cpus
 
 REFERENCES = 3
 REPEATS_MAX = 5

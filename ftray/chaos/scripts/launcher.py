@@ -55,7 +55,7 @@ class NodeWish(msgspec.Struct, frozen=True):
 
 def _end_at_init(path: str) -> None:
     from ftray.api import lifecycle
-    from ftray.api.startup.init_arguments import check_new_node
+    from ftray.driver.init_arguments import check_new_node
 
     def tell(new_node: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
         check_new_node(new_node)
@@ -117,8 +117,8 @@ class _Sleep:
 
 def _pass_to_workers(hooks: HooksByNode) -> None:
     from ftray.api import lifecycle
+    from ftray.owner.shell.core import core_or_none
     from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
-    from ftray.worker.core import core_or_none
 
     def extend_job() -> None:
         if (core := core_or_none()) is not None:
@@ -135,7 +135,7 @@ def _pass_to_workers(hooks: HooksByNode) -> None:
 def run_worker_hooks() -> None:
     """The setup hook of the job's workers. Those on other nodes are not watched."""
     from ftray.api.context import get_runtime_context
-    from ftray.session.spec import run_hooks
+    from ftray.raylet.session.spec import run_hooks
 
     hooks = msgspec.json.decode(os.environ.get(WORKER_HOOKS_VARIABLE, "{}"), type=HooksByNode)
     run_hooks(hooks.get(get_runtime_context().get_node_id(), ()))
@@ -143,7 +143,7 @@ def run_worker_hooks() -> None:
 
 def _prepare() -> Launch:
     from ftray.chaos.scripts.triggers import watch_process
-    from ftray.session.spec import run_hooks
+    from ftray.raylet.session.spec import run_hooks
 
     spec = msgspec.json.decode(sys.argv[1], type=Launch)
     run_hooks(spec.hooks)

@@ -29,6 +29,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from ftray.base.wire.messages import ActorCreation, PushTask
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.evidence.recorder import Recorder
 from ftray.chaos.evidence.repeats import RepeatRecorder, is_replayed
@@ -38,12 +39,11 @@ from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
 from ftray.chaos.verdicts.repeats import Repeatable, RepeatComparer
-from ftray.tasks.records import TaskRecord
-from ftray.wire.messages import ActorCreation, PushTask
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.observer import TaskObserver
 
 HOOK = "ftray.chaos.scripts.triggers:install"
 CURRENT = "calls"

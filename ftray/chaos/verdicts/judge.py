@@ -32,7 +32,7 @@ from ftray.chaos.verdicts.facts import Facts
 from ftray.chaos.verdicts.lines import row_of
 from ftray.chaos.verdicts.observation import EMPTY, Content, Observation
 from ftray.chaos.verdicts.template import Template
-from ftray.tasks.unread_errors import GUTTER
+from ftray.owner.tasks.unread_errors import GUTTER
 
 ERROR_LINES = 15
 ERROR_CHARS = 200
@@ -42,7 +42,7 @@ OUTPUT = "the output"
 LOG = "the log (stderr)"
 _EXCEPTION = re.compile(r"(?:[\w.]+\.)?(\w*(?:Error|Exception|Interrupt|Exit|Empty|Full)\b(?:\(\w+\))?(?::.*)?)")
 _OUR_FRAME = re.compile(
-    r'^  File "(?:.*/ftray/(?:api|worker|chaos|sim)/.*|<string>|<frozen runpy>)", .*\n(?:    .*\n)*', re.M
+    r'^  File "(?:.*/ftray/(?:api|driver|owner|worker|chaos|sim)/.*|<string>|<frozen runpy>)", .*\n(?:    .*\n)*', re.M
 )
 _KERNEL = "SIGKILL comes from outside"
 """The start of ftray's guess at the cause of a SIGKILL, which is wrong for an injected one."""

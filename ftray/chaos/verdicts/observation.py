@@ -18,7 +18,7 @@ from zlib import crc32
 import msgspec
 
 from ftray.chaos.verdicts.facts import Fact
-from ftray.tasks.unread_errors import GUTTER
+from ftray.owner.tasks.unread_errors import GUTTER
 
 KEPT_LINES = 5_000
 """The most lines that are kept of the start of a text, and of its end. The middle is reduced to a checksum."""

@@ -11,8 +11,8 @@ from typing import Any
 
 import ftray
 from ftray.api.calls import options
-from ftray.api.startup.init_types import check_names
 from ftray.compat.check.values import UNKNOWN, Place, Remote, Table, Value, plain
+from ftray.driver.init_types import check_names
 from ftray.exceptions import RuntimeEnvSetupError, did_you_mean
 from ftray.runtime_env import FIELDS, RuntimeEnv
 

@@ -18,25 +18,25 @@ PATCHES: dict[str, tuple[str, ...]] = {
         "ftray.compat.patches.arguments:accept_empty_names_of_calls",
         "ftray.compat.patches.unsupported_fields:accept_in_options",
     ),
-    "ftray.api.startup.packaging": ("ftray.compat.patches.unsupported_fields:accept_in_pickles",),
+    "ftray.driver.packaging": ("ftray.compat.patches.unsupported_fields:accept_in_pickles",),
     "ftray.runtime_env": ("ftray.compat.patches.unsupported_fields:accept_in_constructor",),
-    "ftray.serialization.codec": ("ftray.compat.patches.pickling_errors:keep_original_types",),
-    "ftray.worker.rpc.function_table": ("ftray.compat.patches.arguments:accept_large_functions",),
-    "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
-    "ftray.worker.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
+    "ftray.base.serialization.codec": ("ftray.compat.patches.pickling_errors:keep_original_types",),
+    "ftray.owner.shell.rpc.function_table": ("ftray.compat.patches.arguments:accept_large_functions",),
+    "ftray.owner.shell.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
+    "ftray.owner.shell.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
     "ftray.api.remote_function": (
         "ftray.compat.patches.private_attributes:add_to_functions",
         "ftray.compat.patches.unsupported_options:accept_in_functions",
     ),
     "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),
-    "ftray.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
-    "ftray.jobs.client": (
+    "ftray.raylet.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
+    "ftray.operations.jobs.client": (
         "ftray.compat.patches.variables:honour_in_job_client",
         "ftray.compat.patches.values:submit_jobs_as_ray",
     ),
     "ftray.util.actor_pool": ("ftray.compat.patches.actor_pool:open_to_subclasses",),
     "ftray.worker.actor_host.modes": ("ftray.compat.patches.values:make_ready_true",),
-    "ftray.worker.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),
+    "ftray.owner.shell.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),
     "starlette.datastructures": ("ftray.compat.patches.values:make_state_picklable",),
 }
 """A module -> functions, as "module:function". Each is called once with that module, after it has run."""

@@ -6,7 +6,7 @@ import functools
 import sys
 from typing import Any
 
-from ftray.ids import PUT_INDEX
+from ftray.base.ids import PUT_INDEX
 
 FUNCTION_BYTES_MAX = 100 << 20
 """Ray accepts 10**8 bytes. The rest leaves room for the differences between its pickles and ftray's."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import ftray
 from ftray.exceptions import also
-from ftray.session.folders import clean_session, default_root
+from ftray.raylet.session.folders import clean_session, default_root
 
 RAYS_ARGUMENTS = ("initialize_head", "connect", "head_node_args", "shutdown_at_exit")
 
@@ -119,7 +119,7 @@ def _own_node_id() -> str | None:
 
 def _add_to_nodes(node_class: Any) -> None:
     def address(node: Any) -> str:
-        from ftray.session.addresses import address_of
+        from ftray.raylet.session.addresses import address_of
 
         node.wait_ready()
         return address_of(node.ready)

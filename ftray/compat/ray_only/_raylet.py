@@ -5,8 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from ftray import DynamicObjectRefGenerator, ObjectRef, ObjectRefGenerator
-from ftray.ids import ActorClassID, ActorID, FunctionID, JobID, NodeID, PlacementGroupID, TaskID, UniqueID, WorkerID
-from ftray.scheduling.resources import UNITS_PER_ONE
+from ftray.base.ids import (
+    ActorClassID,
+    ActorID,
+    FunctionID,
+    JobID,
+    NodeID,
+    PlacementGroupID,
+    TaskID,
+    UniqueID,
+    WorkerID,
+)
+from ftray.raylet.scheduling.resources import UNITS_PER_ONE
 
 __all__ = [
     "ActorClassID", "ActorID", "DynamicObjectRefGenerator", "FunctionID", "JobID", "NodeID", "ObjectID", "ObjectRef",

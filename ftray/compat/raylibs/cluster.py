@@ -10,18 +10,18 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import ftray
-from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.autoscaler.records import SPEC_KEY, TYPE_LABEL, StoredSpec, decode
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.base import system
+from ftray.base.ids import host_of
+from ftray.base.wire.node_queries import GetDrainDeadline
+from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
-from ftray.ids import host_of
-from ftray.wire.node_queries import GetDrainDeadline
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.worker.runtime.waiting import Answer, block
+from ftray.owner.shell.runtime.waiting import Answer, block
 
 QUERY_TIMEOUT_S = 2.0
 NO_DEADLINE = 0

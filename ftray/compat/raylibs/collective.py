@@ -13,8 +13,8 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 import ftray
-from ftray import system
-from ftray.backoff import Backoff
+from ftray.base import system
+from ftray.base.backoff import Backoff
 from ftray.compat.raylibs.cluster import actors
 
 POLL_S = Backoff(0.005, 0.5)

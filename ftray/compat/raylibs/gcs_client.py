@@ -12,16 +12,16 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import ftray
-from ftray import system
 from ftray.api.context import ask_node
+from ftray.base import system
+from ftray.base.ids import host_of
+from ftray.base.wire.node_queries import GetResources
+from ftray.base.wire.placement import is_driver_node, labels_of
+from ftray.base.wire.threads import start_thread
 from ftray.compat.raylibs import cluster, large_values, process
 from ftray.exceptions import FtrayError
 from ftray.experimental import internal_kv
 from ftray.gcs.state.tables import NodeState
-from ftray.ids import host_of
-from ftray.wire.node_queries import GetResources
-from ftray.wire.placement import is_driver_node, labels_of
-from ftray.wire.threads import start_thread
 
 RESOURCES_PERIOD_S = 1.0
 """Serve's controller asks for free resources ten times a second, and each refresh queries all nodes."""

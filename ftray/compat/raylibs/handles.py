@@ -11,7 +11,7 @@ from ftray.api.actor_handles import ActorHandle
 from ftray.api.cancel import cancel
 from ftray.api.generators import ObjectRefGenerator
 from ftray.api.objects import ObjectRef, wait
-from ftray.tasks.actor_calls import PENDING
+from ftray.owner.tasks.actor_calls import PENDING
 from ftray.worker.execution.generators import yield_results
 
 

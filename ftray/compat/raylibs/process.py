@@ -11,12 +11,12 @@ from ftray.api.context import get_node_ip_address, get_runtime_context
 from ftray.api.entry import running_core
 from ftray.api.lifecycle import current_session
 from ftray.api.remote_function import RemoteFunction
-from ftray.ids import ActorID, JobID, NodeID, WorkerID
-from ftray.ownership.objects import INLINE
-from ftray.serialization.codec import serialize
-from ftray.serialization.pickler import registered
-from ftray.worker.core import core_or_none
-from ftray.worker.objects.refs import ObjectRef
+from ftray.base.ids import ActorID, JobID, NodeID, WorkerID
+from ftray.base.serialization.codec import serialize
+from ftray.base.serialization.pickler import registered
+from ftray.owner.references.objects import INLINE
+from ftray.owner.shell.core import core_or_none
+from ftray.owner.shell.objects.refs import ObjectRef
 
 
 def node_ip_address() -> str:

@@ -8,7 +8,7 @@ import pkgutil
 import warnings
 from typing import Any
 
-from ftray.session import machine
+from ftray.raylet.session import machine
 
 __all__ = [
     "binary_to_hex", "env_bool", "env_float", "env_integer", "get_or_create_event_loop", "get_system_memory",

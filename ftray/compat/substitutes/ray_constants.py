@@ -5,7 +5,7 @@ from __future__ import annotations
 from ftray.compat.substitutes.common_utils import env_bool as env_bool
 from ftray.compat.substitutes.common_utils import env_float as env_float
 from ftray.compat.substitutes.common_utils import env_integer as env_integer
-from ftray.scheduling.resources import UNITS_PER_ONE
+from ftray.raylet.scheduling.resources import UNITS_PER_ONE
 
 DEFAULT_PORT = 6379
 DEFAULT_DASHBOARD_IP = "127.0.0.1"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from statistics import fmean
 
-from ftray import system
+from ftray.base import system
 
 
 class _Timer:

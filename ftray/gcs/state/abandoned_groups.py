@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ftray.base.ids import creator_of_group, creator_tag
 from ftray.gcs.state.commands import RemoveGroup
 from ftray.gcs.state.effects import Effect, Submit
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, GroupRecord, GroupState, Record, Table
-from ftray.ids import creator_of_group, creator_tag
 
 REASON = "the actor that created it was restarted"
 

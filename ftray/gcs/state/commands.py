@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.wire.placement import LabelRule, Where
 from ftray.gcs.state.errors import CommandError, CommandVersionError, UnknownCommandError
 from ftray.gcs.state.namespaces import Namespace
-from ftray.wire.placement import LabelRule, Where
 
 COMMAND_VERSION = 1
 

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection, Iterable
 import msgspec
 from msgspec.structs import replace
 
+from ftray.base.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
+from ftray.base.wire.values import ActorCreation
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.commands import ActorDied, KvDelete
 from ftray.gcs.state.effects import Effect, Submit
@@ -23,8 +25,6 @@ from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
-from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
-from ftray.wire.values import ActorCreation
 
 SUSPECT = "its node is suspect, and its state is held elsewhere"
 

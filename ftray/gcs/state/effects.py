@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from ftray.base.wire.values import Message
 from ftray.gcs.state.commands import AnyCommand
-from ftray.wire.values import Message
 
 
 class Submit(Struct, frozen=True):

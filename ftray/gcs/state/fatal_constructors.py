@@ -1,18 +1,19 @@
 """Finds the actors whose constructors kill their nodes. Such a start spends no restart, so nothing else would end them.
 
-Role: pure, a part of the leader's actor manager; `ftray/fatal_work.py` has the rules. A new leader counts from zero.
+Role: pure, a part of the leader's actor manager; `ftray/base/fatal_work.py` has the rules. A new leader counts from
+zero.
 """
 
 from __future__ import annotations
 
 from msgspec import Struct
 
-from ftray import fatal_work
-from ftray.fatal_work import Loss, Losses, NodeDeaths
+from ftray.base import fatal_work
+from ftray.base.fatal_work import Loss, Losses, NodeDeaths
+from ftray.base.wire.domains import domain_of
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.gcs.state.lifecycle import waits_for_node
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
-from ftray.wire.domains import domain_of
 
 REVIEW_MS = 2 * fatal_work.TOGETHER_MS
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
+from ftray.base.wire.placement import RoomWanted, is_driver_node, labels_of
 from ftray.gcs.state.tables import NodeRecord
-from ftray.wire.placement import RoomWanted, is_driver_node, labels_of
 
 SCAN_MS = 100.0
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ftray.base.ids import BUNDLE
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import failures, groups
 from ftray.gcs.state.checks import (
@@ -31,7 +32,6 @@ from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.placement import UNITS
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import Bundle, BundleState, Code, DeathKind, GroupRecord, GroupState, Strategy
-from ftray.ids import BUNDLE
 
 BUNDLES_MAX = 1_000
 """Each node's reply rewrites the whole record, so the cost of creating a group is quadratic."""

@@ -21,7 +21,9 @@ from math import inf
 
 import msgspec
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.ids import bundle_resources
+from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 from ftray.gcs.state.commands import AnyCommand, GroupInfeasible, GroupPlacing
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_placement import choose_nodes, missing, search_cost
@@ -31,8 +33,6 @@ from ftray.gcs.state.managers import INFEASIBLE_AFTER_MS
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Bundle, BundleState, Change, GroupRecord, GroupState, Result, Table
-from ftray.ids import bundle_resources
-from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
 SEARCH_COST_MAX = 6_000
 """The search budget of one `plan`, in nodes times distinct bundles: about 20 ms."""

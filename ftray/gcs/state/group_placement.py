@@ -37,9 +37,9 @@ from math import inf
 
 import msgspec
 
+from ftray.base.wire.placement import LabelRule
 from ftray.gcs.state.placement import GPU, Placement, show_units, to_units
 from ftray.gcs.state.tables import BundleState, GroupRecord, Strategy
-from ftray.wire.placement import LabelRule
 
 CONDITION = "\0"
 UNLIMITED = 1 << 40

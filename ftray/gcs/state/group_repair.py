@@ -23,6 +23,7 @@ from math import inf
 
 from msgspec import Struct, field
 
+from ftray.base.wire.group_messages import ReturnBundles
 from ftray.gcs.state.commands import GroupInfeasible
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_placement import choose_nodes, choose_some, search_cost
@@ -31,7 +32,6 @@ from ftray.gcs.state.groups import unplaced
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import GroupRecord, GroupState
-from ftray.wire.group_messages import ReturnBundles
 
 PREEMPT_AFTER_MS = 8_000.0
 """Preemption restarts actors, so a rebooting node gets this long to make it unnecessary."""

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ftray.base.ids import group_among
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import failures, job_keys, lifecycle
 from ftray.gcs.state.checks import (
@@ -49,7 +50,6 @@ from ftray.gcs.state.tables import (
     WorkerFailureRecord,
     kv_key,
 )
-from ftray.ids import group_among
 
 RESTORING = "its state is being copied from a backup; if that was interrupted, run `ftray heads restore` again"
 KEY_BYTES_MAX = 64 << 10

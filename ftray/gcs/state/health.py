@@ -30,13 +30,13 @@ import enum
 import math
 from collections.abc import Iterable
 
+from ftray.base.wire.domains import SPOT, market_of
 from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.effects import Effect, Probe, Submit, Suspect
 from ftray.gcs.state.lifecycle import restarts_left
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.submissions import is_restartable
 from ftray.gcs.state.tables import ActorState, Change, NodeRecord, NodeState, Result, Table
-from ftray.wire.domains import SPOT, market_of
 
 PROBE_PERIOD_MS = 1_000
 ABSENT_MS = 200

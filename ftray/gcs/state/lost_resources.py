@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
 
+from ftray.base.ids import HEAD_RESOURCE, short
+from ftray.base.wire.placement import LAUNCH_LABEL, NODE_ID_LABELS, NOT_IN, LabelRule, Where, labels_of
+from ftray.base.wire.usage import Launchable
 from ftray.gcs.state.placement import show_units, to_units
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.ids import HEAD_RESOURCE, short
-from ftray.wire.placement import LAUNCH_LABEL, NODE_ID_LABELS, NOT_IN, LabelRule, Where, labels_of
-from ftray.wire.usage import Launchable
 
 KINDS_MAX = 1_000
 """Distinct combinations of resources and labels that are remembered."""

@@ -18,7 +18,11 @@ from math import inf
 
 import msgspec
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.ids import group_among
+from ftray.base.wire.messages import JobEnded, StartActor, StopActor
+from ftray.base.wire.placement import Where
+from ftray.base.wire.usage import Launchable
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, KillActor
 from ftray.gcs.state.durable_actors import durable_where, is_durable
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
@@ -42,10 +46,6 @@ from ftray.gcs.state.tables import (
     Result,
     Table,
 )
-from ftray.ids import group_among
-from ftray.wire.messages import JobEnded, StartActor, StopActor
-from ftray.wire.placement import Where
-from ftray.wire.usage import Launchable
 
 INFEASIBLE_AFTER_MS = 2_000
 QUICK_FAILURE_MS = 300

@@ -81,14 +81,14 @@ TOKEN_STEPS = _declare(
 DASHBOARDS = _declare(
     "ftray.dashboards",
     key="node id of a head",
-    value="`session.dashboard.DashboardRecord`",
+    value="`raylet.session.dashboard.DashboardRecord`",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.NEVER,
 )
 HISTORY = _declare(
     "ftray.history",
     key="stream, time, and a writer and sequence number or a hash",
-    value="`history.storage.Batch`, `history.costs.Account`, or a list of values of `env_vars`",
+    value="`gcs.history.storage.Batch`, `gcs.history.costs.Account`, or a list of values of `env_vars`",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.NEVER,
 )
@@ -136,7 +136,7 @@ JOB_SETTINGS = _declare(
 FUNCTIONS = _declare(
     "functions",
     key="id of a function or class, or that id and the number of a part",
-    value="its pickle, or see `worker/rpc/code_parts.py`",
+    value="its pickle, or see `owner/shell/rpc/code_parts.py`",
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )
@@ -157,14 +157,14 @@ PACKAGES = _declare(
 PACKAGE_USERS = _declare(
     "runtime-env-users",
     key="job id, alone or with a package's digest; or an upload's pin",
-    value="empty, or `jobs.uploads.Pin`",
+    value="empty, or `operations.jobs.uploads.Pin`",
     lifetime=Lifetime.JOB,
     restore=Restore.REBUILT,
 )
 CHECKPOINT_JOBS = _declare(
     "ftray.checkpoints.1",
     key="job id",
-    value="`checkpoints.requests.Job`",
+    value="`features.checkpoints.requests.Job`",
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )
@@ -181,14 +181,14 @@ CHECKPOINT_ACTORS = _declare(
 JOB_SUBMISSIONS = _declare(
     "job-submissions-v1",
     key="submission id, NUL, and the kind of record",
-    value="a record such as `admin.job_records.Submission`",
+    value="a record such as `operations.admin.job_records.Submission`",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.IF_MISSING,
 )
 JOB_LOG_TAILS = _declare(
     "job-log-tails-v1",
     key="actor id of a finished job's supervisor",
-    value="`admin.job_records.LogTail`",
+    value="`operations.admin.job_records.LogTail`",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.IF_MISSING,
 )
@@ -241,7 +241,7 @@ REPEATED_CALLS = _declare(
 CREATIONS = _declare(
     "ftray.creations",
     key="actor id",
-    value="`wire.values.ActorCreation`",
+    value="`base.wire.values.ActorCreation`",
     lifetime=Lifetime.NOT_STORED,
     restore=Restore.NEVER,
 )
@@ -274,7 +274,7 @@ RECORD_REPLICAS = _declare(
 CLAIMS = _declare(
     "ftray.claims.1",
     key="id of a dead node, and its incarnation in 8 bytes",
-    value="`succession.logic.takeover.Claim`",
+    value="`features.succession.logic.takeover.Claim`",
     lifetime=Lifetime.EXPLICIT,
     restore=Restore.IF_MISSING,
 )

@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 
-from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
+from ftray.base.wire.placement import LabelRule, Where, is_driver_node, labels_of
 
 UNITS = 10_000
 CPU = "CPU"

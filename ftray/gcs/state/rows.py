@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ftray.base.ids import host_of, without_addresses
+from ftray.base.wire.placement import is_driver_node
 from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.lifecycle import waits_for_node
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, NodeState, Record, Table
-from ftray.ids import host_of, without_addresses
-from ftray.wire.placement import is_driver_node
 
 
 def is_listed(record: Record) -> bool:

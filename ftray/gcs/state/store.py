@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ftray.base.ids import group_among
 from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.groups import nodes_of
@@ -38,7 +39,6 @@ from ftray.gcs.state.tables import (
     WorkerFailureRecord,
     kv_key,
 )
-from ftray.ids import group_among
 
 ENDED_MAX: dict[Table, int] = {
     Table.NODES: 1_000,

@@ -11,9 +11,9 @@ from typing import TypeAlias
 
 import msgspec
 
+from ftray.base.wire.placement import LabelRule, Where
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.namespaces import Namespace
-from ftray.wire.placement import LabelRule, Where
 
 
 class Table(enum.StrEnum):

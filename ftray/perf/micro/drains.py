@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from ftray.base.wire.tool_client import ToolClient
 from ftray.cluster_utils import Cluster
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import Samples, init_arguments
-from ftray.wire.tool_client import ToolClient
 
 OBJECT_BYTES = 10_000_000
 OBJECTS = 100

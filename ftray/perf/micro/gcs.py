@@ -17,17 +17,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from ftray.base.config import Config
+from ftray.base.wire.handshake import cluster_id_of
+from ftray.base.wire.reactor import Reactor
 from ftray.cluster_utils import Cluster
-from ftray.config import Config
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import Table, kv_key
 from ftray.perf.micro.measures import SETTLE_S, SLICE_S, WARM_UP_S, Samples
 from ftray.perf.processes import cpu_percent
-from ftray.session import signals
-from ftray.wire.handshake import cluster_id_of
-from ftray.wire.reactor import Reactor
+from ftray.raylet.session import signals
 
 NAMESPACE = Namespace("benchmark")
 HEADS = 3

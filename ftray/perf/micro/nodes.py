@@ -20,7 +20,7 @@ from typing import Any, Self
 from ftray.cluster_utils import Cluster
 from ftray.perf.micro import remote
 from ftray.perf.micro.measures import PUT_BYTES, SETTLE_S, Samples, init_arguments, rates
-from ftray.session import signals
+from ftray.raylet.session import signals
 
 NODES = 4
 TASKS = 5_000

@@ -13,7 +13,7 @@ from ftray.perf.micro import sampling
 from ftray.perf.micro.sampling import CpuUsage, Sampled
 from ftray.perf.rows import FTRAY, OURS, Row
 from ftray.perf.runner import BenchmarkError, Runner
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 PROCESSES_SHOWN = 3
 FUNCTIONS_SHOWN = 6

@@ -13,11 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any
 
+from ftray.base.wire import tls_throwaway
 from ftray.perf.micro import machines, remote
 from ftray.perf.micro.machines import NodesOnMachines, connection, namespaces
 from ftray.perf.micro.measures import Samples, rates
 from ftray.perf.micro.nodes import PLACES, TASKS, Nodes, socket_transfers
-from ftray.wire import tls_throwaway
 
 SAMPLES = 3
 """The number of samples that are taken on each cluster."""
@@ -25,7 +25,7 @@ SAMPLES = 3
 
 def hide_sockets(_: str = "") -> None:
     """A node's hook. The machines share their files, and processes that see each other's sockets would not use TCP."""
-    from ftray import system
+    from ftray.base import system
 
     system.override({"exists": lambda path: not os.fspath(path).endswith(".sock") and os.path.exists(path)})
 

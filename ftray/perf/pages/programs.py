@@ -19,12 +19,12 @@ from typing import Any
 import psutil
 
 import ftray
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.dashboard.credentials import Credentials
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.operations.dashboard.credentials import Credentials
 from ftray.perf.protocol import Recorder, Request, Sample
 from ftray.perf.rows import VALUE
 from ftray.util.state import list_workers

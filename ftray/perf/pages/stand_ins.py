@@ -12,11 +12,11 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.config import Config
-from ftray.wire.messages import ToolQuery, ToolReply
-from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S
-from ftray.wire.reactor import Reactor
+from ftray.base.config import Config
+from ftray.base.wire.messages import ToolQuery, ToolReply
+from ftray.base.wire.metrics import PACKED, SAMPLE_INTERVAL_S
+from ftray.base.wire.reactor import Reactor
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 
 
 def with_full_window(payload: bytes, window_s: float, stride: int) -> bytes:

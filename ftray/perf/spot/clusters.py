@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from ftray.base.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT
 from ftray.perf.systems import NODE_MEMORY_BYTES, POLL_S
-from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT
 
 HEAD_STORE_BYTES = 1_000_000_000
 WORKER_STORE_BYTES = 500_000_000

@@ -12,23 +12,23 @@ from itertools import islice
 
 import msgspec
 
-from ftray import system
-from ftray.backoff import Backoff
+from ftray.base import system
+from ftray.base.backoff import Backoff
+from ftray.base.wire.archive import TOTAL_BYTES_MAX
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.internal_errors import FailsAlone
+from ftray.base.wire.messages import Message, ToolReply
+from ftray.base.wire.node_queries import FollowArchive, ListArchivedLogs, ReadArchivedLog, ReadArchivedSamples
+from ftray.base.wire.placement import is_driver_node
+from ftray.base.wire.queries import tool_query
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord
 from ftray.raylet.admin.archive_store import ArchiveStore
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import Peer
-from ftray.scheduling.budgets import archive_memory_bytes
-from ftray.wire.archive import TOTAL_BYTES_MAX
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import Message, ToolReply
-from ftray.wire.node_queries import FollowArchive, ListArchivedLogs, ReadArchivedLog, ReadArchivedSamples
-from ftray.wire.placement import is_driver_node
-from ftray.wire.queries import tool_query
-from ftray.wire.reactor import Link, Reactor
+from ftray.raylet.scheduling.budgets import archive_memory_bytes
 
 DIALS_PER_TICK = 200
 REDIAL = Backoff(1_000.0, 30_000.0)

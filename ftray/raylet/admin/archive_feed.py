@@ -13,14 +13,14 @@ import os
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.archive import FILE_BYTES_MAX, Piece, Update
+from ftray.base.wire.node_queries import FollowArchive
 from ftray.raylet.admin.archive_store import LogTails
 from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.base.log_files import RotatedFile
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.archive import FILE_BYTES_MAX, Piece, Update
-from ftray.wire.node_queries import FollowArchive
 
 NODE_TICK_BYTES = 128 << 10
 CLUSTER_TICK_BYTES = 4 << 20

@@ -17,7 +17,7 @@ from itertools import chain
 
 import msgspec
 
-from ftray.wire.archive import (
+from ftray.base.wire.archive import (
     DEAD_NODES_MAX,
     FILE_BYTES_MAX,
     FILES_MAX,
@@ -29,8 +29,8 @@ from ftray.wire.archive import (
     SampleCopy,
     Update,
 )
-from ftray.wire.metrics import PACKED, SAMPLES_KEPT
-from ftray.wire.node_queries import FollowArchive
+from ftray.base.wire.metrics import PACKED, SAMPLES_KEPT
+from ftray.base.wire.node_queries import FollowArchive
 
 FILE_OVERHEAD_BYTES = 256
 """What a file counts beyond its data."""

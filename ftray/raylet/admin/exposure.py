@@ -5,11 +5,11 @@ Role: shell, under the reactor's lock.
 
 from __future__ import annotations
 
-from ftray.durable.node.replica import StateReplica
+from ftray.features.durable.node.replica import StateReplica
+from ftray.features.succession.logic.replication import Replication
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.replicas import Replicas
-from ftray.succession.logic.replication import Replication
 
 
 def exposed_copies(

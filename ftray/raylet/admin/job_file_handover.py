@@ -14,19 +14,19 @@ from collections.abc import Callable, Iterator, Sequence, Set
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.paths import encode_path
+from ftray.base.wire.placement import LAUNCH_LABEL
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.text import shown
 from ftray.gcs.client import GcsClient
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.drain.draining import DrainProgress
 from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
-from ftray.scheduling import draining as d
-from ftray.session import job_copies
-from ftray.wire.paths import encode_path
-from ftray.wire.placement import LAUNCH_LABEL
-from ftray.wire.reactor import Reactor
-from ftray.wire.text import shown
+from ftray.raylet.scheduling import draining as d
+from ftray.raylet.session import job_copies
 
 log = logging.getLogger("ftray.raylet")
 
@@ -136,8 +136,8 @@ class FileHandover:
         raise ConnectionError(refusals[0] if refusals else "no other node stays")
 
     async def _send(self, address: str, folder: JobFolder, files: list[job_copies.Written]) -> None:
+        from ftray.base.wire.node_queries import TakeJobFiles
         from ftray.raylet.admin.query_relay import ask_node  # A session of one node needs neither.
-        from ftray.wire.node_queries import TakeJobFiles
 
         label = folder.label
         transfer = system.urandom(8).hex()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import Ranges
+    from ftray.base.wire.node_queries import Ranges
 
 
 LOGS_MAX = 2_000

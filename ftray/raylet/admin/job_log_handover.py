@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from ftray.base.wire.node_queries import OfferJobLogs, WriteJobLog
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.admin.job_log_files import JobLogFiles
 from ftray.raylet.admin.query_relay import ask_node
 from ftray.raylet.base.services import Services
-from ftray.wire.node_queries import OfferJobLogs, WriteJobLog
-from ftray.wire.queries import NodeQuery
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

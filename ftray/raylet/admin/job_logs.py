@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.raylet.admin.job_log_files import LOGS_MAX, TOTAL_BYTES_MAX, JobLogFiles
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.scheduling.budgets import job_log_disk_bytes
-from ftray.scheduling.draining import Effect, NodeContents
-from ftray.wire.queries import NodeQuery
-from ftray.wire.reactor import Reactor
+from ftray.raylet.scheduling.budgets import job_log_disk_bytes
+from ftray.raylet.scheduling.draining import Effect, NodeContents
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
-    from ftray.wire.query_answers import JobLogPiece
+    from ftray.base.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
+    from ftray.base.wire.query_answers import JobLogPiece
 
 A = TypeVar("A")
 

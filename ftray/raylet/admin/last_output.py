@@ -10,14 +10,14 @@ from contextlib import suppress
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import FilesKept, HasExitReports, ReportAtExit, TasksLeft
+from ftray.base.wire.router import Router
+from ftray.base.wire.text import shown
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.runtime_envs.job_folders import JobFolders
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.messages import FilesKept, HasExitReports, ReportAtExit, TasksLeft
-from ftray.wire.router import Router
-from ftray.wire.text import shown
 
 REPLY_MS = 500.0
 """The reports of a worker that takes longer are only in its log file."""

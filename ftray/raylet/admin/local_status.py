@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.holds import Hold
+from ftray.base.ids import host_of, without_addresses
 from ftray.gcs.client import GcsClient
-from ftray.holds import Hold
-from ftray.ids import host_of, without_addresses
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.leasing.actors import Actors
@@ -18,12 +18,12 @@ from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.scheduling.bundles import BundleToken
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling.bundles import BundleToken
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import NodeState
+    from ftray.base.wire.query_answers import NodeState
 
 
 class LocalStatus:

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from ftray.base.wire.node_queries import ListLogs, ReadLog
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.session.log_folder import CHUNK_BYTES, list_files, read_chunk
-from ftray.wire.node_queries import ListLogs, ReadLog
+from ftray.raylet.session.log_folder import CHUNK_BYTES, list_files, read_chunk
 
 if TYPE_CHECKING:
-    from ftray.masking import Mask
-    from ftray.wire.query_answers import LogChunk, LogFiles
+    from ftray.base.masking import Mask
+    from ftray.base.wire.query_answers import LogChunk, LogFiles
 
 READERS_MAX = 2
 

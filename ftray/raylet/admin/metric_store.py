@@ -14,7 +14,7 @@ from math import inf
 
 from msgspec import Struct
 
-from ftray.wire.metrics import DROPPED, RUNTIME_COUNTERS, Descriptor, Labels, SampleBudget, Series
+from ftray.base.wire.metrics import DROPPED, RUNTIME_COUNTERS, Descriptor, Labels, SampleBudget, Series
 
 GAUGE_LINGER_MS = 120_000.0
 STALE_MS = 3_600_000.0

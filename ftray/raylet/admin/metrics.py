@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from ftray.memory.node.monitor import MemoryMonitor
+from ftray.base.wire.messages import FlushMetrics, ReportMetrics
+from ftray.base.wire.metrics import Sample, decode_report
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.router import Router, decode_payload
 from ftray.raylet.admin.local_status import node_resources
 from ftray.raylet.admin.metric_store import MetricStore
 from ftray.raylet.admin.utilization import Utilization
@@ -18,17 +21,14 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.memory.node.monitor import MemoryMonitor
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State
-from ftray.wire.messages import FlushMetrics, ReportMetrics
-from ftray.wire.metrics import Sample, decode_report
-from ftray.wire.reactor import Reactor
-from ftray.wire.router import Router, decode_payload
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetMetrics
-    from ftray.wire.query_answers import Metrics
+    from ftray.base.wire.node_queries import GetMetrics
+    from ftray.base.wire.query_answers import Metrics
 
 REPLY_MS = 300.0
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
+from ftray.base.wire.queries import Declaration, NodeQuery
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.queries import Declaration, NodeQuery
-from ftray.wire.reactor import Reactor
 
 A = TypeVar("A")
 Q = TypeVar("Q", bound=NodeQuery[Any])
@@ -51,8 +51,8 @@ class NodeCalls:
             done(answer)
 
         try:
+            from ftray.base.wire.node_queries import Relay
             from ftray.raylet.admin.query_relay import OutgoingQuery  # A session of one node needs neither.
-            from ftray.wire.node_queries import Relay
 
             OutgoingQuery(self._reactor, Relay.of(peer.address, query, TIMEOUT_S, TIMEOUT_S), on_reply)
         except OSError:

@@ -5,10 +5,10 @@ Role: shell. Following those nodes finds every copy of an object without asking 
 
 from __future__ import annotations
 
+from ftray.base.wire.node_queries import GetObjectCopies
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.store.table import ObjectTable
-from ftray.wire.node_queries import GetObjectCopies
 
 
 def on_object_copies(table: ObjectTable, pulls: PullManager, query: Query[GetObjectCopies]) -> None:

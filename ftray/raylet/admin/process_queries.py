@@ -10,9 +10,11 @@ from __future__ import annotations
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
-from ftray.memory.node.monitor import MemoryMonitor
-from ftray.memory.usage import cpu_seconds, process_bytes
+from ftray.base import system
+from ftray.base.wire.messages import ReportUsage
+from ftray.base.wire.process_queries import CancelOwnedTask, GetThreads, ListEvents, ListPending, ListReferences
+from ftray.base.wire.queries import NodeQuery, ProcessQuery
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.usage_ledger import UsageLedger
 from ftray.raylet.base.clients import Client, Clients
@@ -21,16 +23,12 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
+from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.messages import ReportUsage
-from ftray.wire.process_queries import CancelOwnedTask, GetThreads, ListEvents, ListPending, ListReferences
-from ftray.wire.queries import NodeQuery, ProcessQuery
-from ftray.wire.reactor import Link, Reactor
 
 if TYPE_CHECKING:
-    from ftray.raylet.admin.profiles import Profiles
-    from ftray.raylet.admin.usage_queries import UsageQueries
-    from ftray.wire.node_queries import (
+    from ftray.base.wire.node_queries import (
         CancelAtOwner,
         GetMemory,
         GetPending,
@@ -39,7 +37,9 @@ if TYPE_CHECKING:
         GetTimeline,
         TakeProfile,
     )
-    from ftray.wire.query_answers import Events, Processes, References, Threads
+    from ftray.base.wire.query_answers import Events, Processes, References, Threads
+    from ftray.raylet.admin.profiles import Profiles
+    from ftray.raylet.admin.usage_queries import UsageQueries
 
 REPLY_MS = 2_000.0
 STACK_REPLY_MS = 1_000.0

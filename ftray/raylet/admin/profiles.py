@@ -25,22 +25,22 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
-from ftray import system
-from ftray.memory.node.monitor import MemoryMonitor
+from ftray.base import system
+from ftray.base.wire.node_queries import TakeProfile
+from ftray.base.wire.process_queries import AllowProfiling
+from ftray.base.wire.profiles import FINISH_S
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.signals import PTRACE_SCOPE
+from ftray.base.wire.text import visible
 from ftray.raylet.admin.stacks import dump_stack
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
-from ftray.wire.node_queries import TakeProfile
-from ftray.wire.process_queries import AllowProfiling
-from ftray.wire.profiles import FINISH_S
-from ftray.wire.reactor import Link
-from ftray.wire.signals import PTRACE_SCOPE
-from ftray.wire.text import visible
+from ftray.raylet.memory.node.monitor import MemoryMonitor
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import Profile, Threads
+    from ftray.base.wire.query_answers import Profile, Threads
 
 PROFILES_MAX = 4
 """How many may run at once on a node."""

@@ -9,11 +9,13 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import host_of, is_address_resource
+from ftray.base.wire.node_queries import GetPeers, GetResources, GetStatus, StopNode
+from ftray.base.wire.process_queries import GetRunning
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.rows import group_row, is_listed, node_row, waiting_actors
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
-from ftray.ids import host_of, is_address_resource
 from ftray.raylet.admin.gcs_tables import Tables, read_tables
 from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
@@ -27,11 +29,9 @@ from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
-from ftray.wire.node_queries import GetPeers, GetResources, GetStatus, StopNode
-from ftray.wire.process_queries import GetRunning
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import Resources, Running
+    from ftray.base.wire.query_answers import Resources, Running
 
 REPLY_MS = 200.0
 """How long workers may take to report their running task."""

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.messages import Message, ToolQuery, ToolReply
+from ftray.base.wire.node_queries import Relay
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.node_queries import Relay
-from ftray.wire.queries import NodeQuery
-from ftray.wire.reactor import Link, Reactor
 
 A = TypeVar("A")
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftray.base.wire.process_queries import ReleaseIdleLeases
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.worker_queries import WorkerQueries
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.process_queries import ReleaseIdleLeases
-from ftray.wire.reactor import Reactor
 
 OWNERS_WAIT_MS = 200.0
 POLL_MS = 2.0

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ftray.ids import object_id_of
+from ftray.base.ids import object_id_of
+from ftray.base.wire.queries import NodeQuery
+from ftray.operations.waits.notices import Notice, Spilled
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.objects.store_service import StoreService
-from ftray.waits.notices import Notice, Spilled
-from ftray.wire.queries import NodeQuery
 
 BATCH_SHARE = 0.25
 BATCH_OBJECTS_MAX = 10_000

@@ -12,7 +12,7 @@ import re
 
 import trio
 
-from ftray.wire.signals import STACK_FILE, STACK_SIGNAL
+from ftray.base.wire.signals import STACK_FILE, STACK_SIGNAL
 
 POLL_MS = 20
 POLLS_MAX = 25

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
+from ftray.base.wire.node_messages import NodeLoad
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.node_messages import NodeLoad
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetStoreSizes
+    from ftray.base.wire.node_queries import GetStoreSizes
 
 REPLY_MS = 5_000.0
 """Long enough for a busy node: askers size their work by the reply, and ask each node only once."""

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ReportTasks
+from ftray.base.wire.process_queries import ListOwnedTasks
+from ftray.base.wire.router import Router, decode_payload
+from ftray.base.wire.task_reports import ProcessTasks, TaskReport, count_rows
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.job_costs import JobCosts
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
-from ftray.wire.messages import ReportTasks
-from ftray.wire.process_queries import ListOwnedTasks
-from ftray.wire.router import Router, decode_payload
-from ftray.wire.task_reports import ProcessTasks, TaskReport, count_rows
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import ListAttempts, ListTasks, OwnerTasks
+    from ftray.base.wire.node_queries import ListAttempts, ListTasks, OwnerTasks
 
 REPLY_MS = 1_500.0
 COLLECT_MS = 100.0
@@ -53,7 +53,7 @@ class TaskQueries:
         self._costs.on_report(client.job_id, report)
 
     def on_tasks(self, query: Query[ListTasks]) -> None:
-        from ftray.wire.node_queries import NodeTasks
+        from ftray.base.wire.node_queries import NodeTasks
 
         asked = query.arguments
         asked.check()
@@ -75,7 +75,7 @@ class TaskQueries:
         self._queries.ask(clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply)
 
     def _owner_tasks(self, reply: Reply[ProcessTasks], client: Client) -> OwnerTasks:
-        from ftray.wire.node_queries import OwnerTasks
+        from ftray.base.wire.node_queries import OwnerTasks
 
         # The answer may be large, so it is copied into the node's own without being decoded.
         answer = None if reply.payload is None else cast(ProcessTasks, msgspec.Raw(reply.payload))

@@ -11,7 +11,7 @@ from collections.abc import Container
 
 import msgspec
 
-from ftray.wire.task_reports import (
+from ftray.base.wire.task_reports import (
     FINISHED,
     FINISHED_FACTOR,
     OTHER_NAMES,

@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ReportTimeline
+from ftray.base.wire.process_queries import ListSpans
+from ftray.base.wire.router import Router, decode_payload
+from ftray.base.wire.task_reports import AttemptRow, TaskRow
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
-from ftray.wire.messages import ReportTimeline
-from ftray.wire.process_queries import ListSpans
-from ftray.wire.router import Router, decode_payload
-from ftray.wire.task_reports import AttemptRow, TaskRow
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetTaskStream
-    from ftray.wire.query_answers import EndedWorkers, Spans
-    from ftray.wire.task_stream import NodeStream, Stream
+    from ftray.base.wire.node_queries import GetTaskStream
+    from ftray.base.wire.query_answers import EndedWorkers, Spans
+    from ftray.base.wire.task_stream import NodeStream, Stream
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
@@ -89,7 +89,7 @@ class Timeline:
         return {"left": left, "ended": list(self._exits), "now_us": now_us, "node_pid": system.getpid()}
 
     def on_stream(self, query: Query[GetTaskStream]) -> None:
-        from ftray.wire.task_stream import Stream  # Few nodes need it.
+        from ftray.base.wire.task_stream import Stream  # Few nodes need it.
 
         since_s, until_s = query.arguments.period or (system.wall_time() - query.arguments.window_s, inf)
         stream = Stream(since_s, until_s, query.arguments.job_ids)
@@ -113,7 +113,7 @@ class Timeline:
         failed: list[TaskRow],
         attempts: list[tuple[str, AttemptRow]],
     ) -> NodeStream:
-        from ftray.wire.task_stream import NodeStream
+        from ftray.base.wire.task_stream import NodeStream
 
         stream.add_finished(finished)
         stream.add_failed(failed)

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from ftray.wire.messages import ReportUsage
-from ftray.wire.task_reports import OTHER_NAMES
+from ftray.base.wire.messages import ReportUsage
+from ftray.base.wire.task_reports import OTHER_NAMES
 
 FUNCTIONS_MAX = 2_000
 """Beyond this, the functions that have not run for longest are merged, and no longer belong to a job."""

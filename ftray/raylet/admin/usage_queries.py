@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.node_queries import GetProcessUsage
+from ftray.base.wire.process_queries import ReportTaskUsage
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
-from ftray.memory.node.monitor import MemoryMonitor
-from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.admin.usage_ledger import UsageLedger, Used
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors
-from ftray.wire.node_queries import GetProcessUsage
-from ftray.wire.process_queries import ReportTaskUsage
+from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.memory.usage import cpu_seconds, process_bytes
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import LoneTask, ProcessUsage
+    from ftray.base.wire.query_answers import LoneTask, ProcessUsage
 
 REPLY_MS = 300.0
 WINDOW_MIN_S, WINDOW_MAX_S = 0.25, 12.0

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from ftray import system
-from ftray.memory.node.monitor import MemoryMonitor
-from ftray.memory.usage import MemoryGauge
+from ftray.base import system
+from ftray.base.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.memory.usage import MemoryGauge
 from ftray.raylet.objects.store_service import StoreService
-from ftray.scheduling.leases import LeaseScheduler
-from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
+from ftray.raylet.scheduling.leases import LeaseScheduler
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetUtilization
+    from ftray.base.wire.node_queries import GetUtilization
 
 RATE_WINDOW_S = 0.5
 """The kernel's counters are too coarse for a shorter measurement."""
@@ -86,7 +86,7 @@ class Utilization:
             services.start(self._watch_gpus)
 
     async def _watch_gpus(self) -> None:
-        from ftray.session import gpu_load  # Few nodes need it.
+        from ftray.raylet.session import gpu_load  # Few nodes need it.
 
         await trio.sleep(SAMPLE_INTERVAL_S / 2)
         read = await self._services.in_thread_when_possible(gpu_load.open_reader, self._info.gpus.amd)

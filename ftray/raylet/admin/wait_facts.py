@@ -8,16 +8,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from ftray.ids import plain_resource
+from ftray.base.ids import plain_resource
+from ftray.operations.waits.facts import (
+    FactsWanted,
+    Holder,
+    NodeFacts,
+    Process,
+    ProcessFacts,
+    ProcessFactsWanted,
+    ResourceFacts,
+)
 from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors, HostedActor
 from ftray.raylet.leasing.leases import Leases
-from ftray.scheduling.bundles import BundleToken
-from ftray.scheduling.leases import LeaseRow
-from ftray.waits.facts import FactsWanted, Holder, NodeFacts, Process, ProcessFacts, ProcessFactsWanted, ResourceFacts
+from ftray.raylet.scheduling.bundles import BundleToken
+from ftray.raylet.scheduling.leases import LeaseRow
 
 REPLY_MS = 250.0
 

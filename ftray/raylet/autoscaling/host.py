@@ -9,6 +9,7 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from ftray.base.wire.internal_errors import FailsAlone
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.leader import Leader
@@ -20,12 +21,11 @@ from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.wire.internal_errors import FailsAlone
 
 if TYPE_CHECKING:
+    from ftray.base.wire.node_queries import GetAutoscalerStatus
     from ftray.raylet.autoscaling.provider_calls import CreateProvider
     from ftray.raylet.autoscaling.service import AutoscalerService
-    from ftray.wire.node_queries import GetAutoscalerStatus
 
 log = logging.getLogger("ftray.autoscaler")
 

@@ -9,18 +9,18 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from ftray.base.ids import short
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.internal_errors import FailsAlone
+from ftray.base.wire.messages import Message, ToolReply
+from ftray.base.wire.node_queries import FollowUsage, StartDrain
+from ftray.base.wire.placement import SCALE_DOWN
+from ftray.base.wire.queries import tool_query
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.usage import Launchable, NodeUsage
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.ids import short
 from ftray.raylet.base.node_info import NodeInfo
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import Message, ToolReply
-from ftray.wire.node_queries import FollowUsage, StartDrain
-from ftray.wire.placement import SCALE_DOWN
-from ftray.wire.queries import tool_query
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.usage import Launchable, NodeUsage
 
 log = logging.getLogger("ftray.autoscaler")
 

@@ -11,20 +11,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from ftray.memory.node.monitor import MemoryMonitor
-from ftray.memory.usage import process_bytes
+from ftray.base.wire.placement import LAUNCH_LABEL
+from ftray.base.wire.process_queries import GetIdleness
+from ftray.base.wire.usage import Resting
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
-from ftray.wire.placement import LAUNCH_LABEL
-from ftray.wire.process_queries import GetIdleness
-from ftray.wire.usage import Resting
+from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.memory.usage import process_bytes
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import Idleness
+    from ftray.base.wire.query_answers import Idleness
 
 ANSWER_MS = 500.0
 

@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ftray import system
 from ftray.autoscaler import launches as effects
 from ftray.autoscaler import records
 from ftray.autoscaler.provider import ClusterAccess, Machine, ProviderError
@@ -30,7 +29,10 @@ from ftray.autoscaler.records import LaunchRecord, Origin, ResourceRequest, Stor
 from ftray.autoscaler.scaler import Scaler, launch_of, launchable
 from ftray.autoscaler.status import Decision
 from ftray.autoscaler.survey import survey
+from ftray.base import system
+from ftray.base.wire.reactor import Timer
 from ftray.exceptions import FtrayError
+from ftray.gcs.history.events import Event, clip
 from ftray.gcs.leader import Leader
 from ftray.gcs.replica import ReplicaClosedError
 from ftray.gcs.server import GcsServer
@@ -38,14 +40,12 @@ from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, NodeRecord, Result, Table, kv_key
-from ftray.history.events import Event, clip
 from ftray.raylet.autoscaling.node_links import NodeLinks
 from ftray.raylet.autoscaling.provider_calls import CreateProvider, ProviderCalls
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.wire.reactor import Timer
 
 log = logging.getLogger("ftray.autoscaler")
 

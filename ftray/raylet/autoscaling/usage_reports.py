@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.usage import Launchable, NodeUsage
 from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
@@ -16,11 +18,9 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.usage import Launchable, NodeUsage
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import FollowUsage
+    from ftray.base.wire.node_queries import FollowUsage
 
 BATCH_MS = 100.0
 

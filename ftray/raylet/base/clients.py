@@ -12,9 +12,9 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ftray import system
-from ftray.wire.messages import Message, RegisterClient
-from ftray.wire.store_messages import TasksThrottled
+from ftray.base import system
+from ftray.base.wire.messages import Message, RegisterClient
+from ftray.base.wire.store_messages import TasksThrottled
 
 JOBS_KEPT = 1_000
 

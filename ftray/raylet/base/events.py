@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, ParamSpec
 
-from ftray.wire.reactor import Reactor
+from ftray.base.wire.reactor import Reactor
 
 P = ParamSpec("P")
 

@@ -12,20 +12,20 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import short
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
+from ftray.gcs.history.buffer import Buffer, WriteRate
+from ftray.gcs.history.events import COUNTED, LOST, RELEASED, Event, node_fault
+from ftray.gcs.history.storage import decode_batch, encode_batch, key_of
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.tables import Result
-from ftray.history.buffer import Buffer, WriteRate
-from ftray.history.events import COUNTED, LOST, RELEASED, Event, node_fault
-from ftray.history.storage import decode_batch, encode_batch, key_of
-from ftray.ids import short
 from ftray.raylet.base.query_server import Query
-from ftray.wire.reactor import Reactor
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import AddToHistory
+    from ftray.base.wire.node_queries import AddToHistory
 
 log = logging.getLogger("ftray.raylet")
 

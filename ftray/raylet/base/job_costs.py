@@ -10,19 +10,19 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.task_reports import TaskReport
 from ftray.gcs.client import GcsClient
+from ftray.gcs.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
+from ftray.gcs.history.storage import VERSION
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.tables import KvRecord, Record, Result, Table, kv_key
-from ftray.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
-from ftray.history.storage import VERSION
 from ftray.raylet.base.query_server import Query
-from ftray.wire.reactor import Reactor
-from ftray.wire.task_reports import TaskReport
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetJobCost
+    from ftray.base.wire.node_queries import GetJobCost
 
 log = logging.getLogger("ftray.raylet")
 

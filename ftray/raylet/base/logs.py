@@ -30,12 +30,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import LogLines
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.raylet.base.clients import ClientLink
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.log_files import EndedLogs, RotatedFile
-from ftray.wire.messages import LogLines
-from ftray.wire.reactor import Reactor, Timer
 
 READ_BYTES = 65536
 LINE_BYTES_MAX = 65536

@@ -7,8 +7,8 @@ import os
 
 import msgspec
 
-from ftray.session.gpus import NO_GPUS, Gpus
-from ftray.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.raylet.session.gpus import NO_GPUS, Gpus
 
 
 class NodeInfo(msgspec.Struct, kw_only=True):

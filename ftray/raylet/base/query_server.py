@@ -12,15 +12,15 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
+from ftray.base.masking import Mask
+from ftray.base.wire.messages import Message, ToolQuery, ToolReply
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.threads import NoThreadError
 from ftray.exceptions import ProtocolError
-from ftray.masking import Mask
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.viewer_masks import ViewerMasks
-from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.queries import NodeQuery
-from ftray.wire.reactor import Link
-from ftray.wire.threads import NoThreadError
 
 A = TypeVar("A")
 Q = TypeVar("Q", bound=NodeQuery[Any])
@@ -156,6 +156,6 @@ class QueryServer:
 
 
 def _has_text(what: str) -> bool:
-    from ftray.wire.viewers import TEXT_QUERIES  # It imports the declarations of all queries.
+    from ftray.base.wire.viewers import TEXT_QUERIES  # It imports the declarations of all queries.
 
     return what in TEXT_QUERIES

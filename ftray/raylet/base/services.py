@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 
 import trio
 
-from ftray.wire.loop import Poller
-from ftray.wire.reactor import Reactor
-from ftray.wire.threads import NONE_LEFT, NoThreadError
+from ftray.base.wire.loop import Poller
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.threads import NONE_LEFT, NoThreadError
 
 log = logging.getLogger("ftray.raylet")
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftray.ids import short_object
+from ftray.base.ids import short_object
+from ftray.base.wire.messages import TraceEvents
+from ftray.base.wire.traces import event_line
 from ftray.raylet.base.clients import Client, ClientLink
-from ftray.wire.messages import TraceEvents
-from ftray.wire.traces import event_line
 
 BACKLOG_BYTES_MAX = 16 << 20
 OBJECTS_MAX = 100_000

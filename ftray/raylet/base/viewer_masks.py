@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping
 
 from msgspec import msgpack
 
-from ftray import system
+from ftray.base import system
+from ftray.base.masking import Mask, values_to_hide
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
+from ftray.gcs.history.storage import values_key
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import HIDDEN_VALUES, HISTORY
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
-from ftray.history.storage import values_key
-from ftray.masking import Mask, values_to_hide
-from ftray.wire.reactor import Reactor
 
 
 class ViewerMasks:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from ftray.base.wire.messages import ClientQuery, ClientReply
+from ftray.base.wire.pending import MakeRequest, PendingRequests
+from ftray.base.wire.queries import ProcessQuery
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.router import Router
 from ftray.raylet.base.clients import Client
-from ftray.wire.messages import ClientQuery, ClientReply
-from ftray.wire.pending import MakeRequest, PendingRequests
-from ftray.wire.queries import ProcessQuery
-from ftray.wire.reactor import Reactor
-from ftray.wire.router import Router
 
 BUSY = "it does not answer: its interpreter is busy, or it is stopped"
 

@@ -15,14 +15,14 @@ from collections.abc import Iterable, Sequence
 
 import trio
 
+from ftray.base.wire.endpoints import split_address
+from ftray.base.wire.handshake import ROLE_TOOL, python_mismatch
+from ftray.base.wire.messages import Message
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.resolver import NAMES
 from ftray.raylet.base.services import Services
-from ftray.session.own_address import is_loopback, is_remote
-from ftray.session.spec import SpecError
-from ftray.wire.endpoints import split_address
-from ftray.wire.handshake import ROLE_TOOL, python_mismatch
-from ftray.wire.messages import Message
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.resolver import NAMES
+from ftray.raylet.session.own_address import is_loopback, is_remote
+from ftray.raylet.session.spec import SpecError
 
 HEADS_ANSWER_MS = 5_000.0
 NODES_ANSWER_MS = 2_000.0

@@ -13,9 +13,14 @@ from functools import partial
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import WORKER_ID_BYTES, short
+from ftray.base.wire.descriptors import send_store_fd
+from ftray.base.wire.messages import ExitWorker, Message, OpenStore, RegisterClient, Registered, Unregister
+from ftray.base.wire.process_endpoints import ProcessEndpoint, format_process_endpoint
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.router import Router
 from ftray.exceptions import ProtocolError
-from ftray.ids import WORKER_ID_BYTES, short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
@@ -23,11 +28,6 @@ from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.descriptors import send_store_fd
-from ftray.wire.messages import ExitWorker, Message, OpenStore, RegisterClient, Registered, Unregister
-from ftray.wire.process_endpoints import ProcessEndpoint, format_process_endpoint
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.router import Router
 
 
 class ClientServer:

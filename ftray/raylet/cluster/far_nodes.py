@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
+from ftray.base.wire.head_messages import GcsLoads, GcsPing
+from ftray.base.wire.placement import RoomWanted
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.raylet.cluster.load_reports import REPLY_MS, LoadReports
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.head_messages import GcsLoads, GcsPing
-from ftray.wire.placement import RoomWanted
-from ftray.wire.reactor import Reactor
 
 OnSuspects = Callable[[Collection[bytes]], None]
 

@@ -1,4 +1,4 @@
-"""Passes requests to collect garbage to all processes of the cluster (`worker/submission/garbage.py`).
+"""Passes requests to collect garbage to all processes of the cluster (`owner/shell/submission/garbage.py`).
 
 Role: shell, under the reactor's lock. A request comes from a client whose work waits for resources, or from this node's
 store. The node tells its clients, and writes and deletes a key in the GCS that all nodes watch.
@@ -15,15 +15,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.wire.messages import CollectGarbage
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import GARBAGE_REQUESTS
 from ftray.gcs.state.tables import Change, Table, kv_key
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced
-from ftray.wire.messages import CollectGarbage
-from ftray.wire.reactor import Reactor
 
 PAUSE_MS = 1_000.0
 STUCK_MS = 200.0

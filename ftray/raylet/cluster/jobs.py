@@ -16,13 +16,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import JOB_ID_BYTES
+from ftray.base.wire.messages import RegisterClient
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
 from ftray.gcs.state.namespaces import JOB_SETTINGS
 from ftray.gcs.state.tables import Code, JobRecord, JobState, KvRecord, Record, Result, Table, kv_key
-from ftray.ids import JOB_ID_BYTES
 from ftray.raylet.base.clients import Client, Clients, Job
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub
@@ -30,11 +32,9 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
-from ftray.wire.messages import RegisterClient
-from ftray.wire.reactor import Reactor, Timer
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import StopJobs
+    from ftray.base.wire.node_queries import StopJobs
 
 
 class JobSettings(msgspec.Struct, array_like=True):

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from ftray.base.wire.node_messages import GetNodeLoad, NodeLoad
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
-from ftray.wire.node_messages import GetNodeLoad, NodeLoad
-from ftray.wire.reactor import Link, Reactor
 
 PERIOD_MS = 300.0
 BATCH_MS = 3.0

@@ -17,11 +17,11 @@ import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from ftray.base.wire.messages import GcsHeartbeat
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, DrainNode, MarkNodeDead, RegisterNode
 from ftray.gcs.state.tables import Code, Result
-from ftray.wire.messages import GcsHeartbeat
-from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 

@@ -5,12 +5,12 @@ Role: shell around `scheduling/loss_rate.py`, under the reactor's lock.
 
 from __future__ import annotations
 
+from ftray.base.wire.domains import domain_of
+from ftray.base.wire.placement import is_driver_node
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.raylet.base.events import Event
-from ftray.scheduling.loss_rate import LossRate
-from ftray.wire.domains import domain_of
-from ftray.wire.placement import is_driver_node
-from ftray.wire.reactor import Reactor
+from ftray.raylet.scheduling.loss_rate import LossRate
 
 DEATHS_KEPT = 2_000
 

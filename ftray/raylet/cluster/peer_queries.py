@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.cluster.peers import Peer
-from ftray.wire.reactor import Reactor
 
 
 class _Query:

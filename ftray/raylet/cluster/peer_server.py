@@ -21,17 +21,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from ftray.base.ids import NODE_ID_BYTES, short
+from ftray.base.wire.messages import LeaseDemand, Message, RegisterClient, decode
+from ftray.base.wire.node_messages import CheckOwners, ClientDied, FromRemoteClient, NodeHello, SequencedMessage
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.router import Router, decode_payload
 from ftray.exceptions import ProtocolError
-from ftray.ids import NODE_ID_BYTES, short
+from ftray.features.succession.logic.node import NodeSuccession
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
-from ftray.succession.logic.node import NodeSuccession
-from ftray.wire.messages import LeaseDemand, Message, RegisterClient, decode
-from ftray.wire.node_messages import CheckOwners, ClientDied, FromRemoteClient, NodeHello, SequencedMessage
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.router import Router, decode_payload
 
 log = logging.getLogger("ftray.raylet")
 

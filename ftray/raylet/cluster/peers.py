@@ -28,24 +28,24 @@ from functools import partial
 
 import msgspec
 
+from ftray.base.ids import short
+from ftray.base.wire.domains import domain_of
+from ftray.base.wire.handshake import ROLE_RAYLET
+from ftray.base.wire.messages import Message, encode
+from ftray.base.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
+from ftray.base.wire.placement import is_driver_node
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.resend_buffer import ResendBuffer
+from ftray.base.wire.router import Router
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
-from ftray.ids import short
-from ftray.ownership.failure_detector import pause_ms
+from ftray.owner.references.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.cluster.ring import Ring
-from ftray.scheduling.copy_placement import Domains
-from ftray.wire.domains import domain_of
-from ftray.wire.handshake import ROLE_RAYLET
-from ftray.wire.messages import Message, encode
-from ftray.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
-from ftray.wire.placement import is_driver_node
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.resend_buffer import ResendBuffer
-from ftray.wire.router import Router
+from ftray.store.copy_placement import Domains
 
 log = logging.getLogger("ftray.raylet")
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import logging
 
+from ftray.base.wire.node_messages import AvoidNode
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.raylet.base.events import Event
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.node_messages import AvoidNode
-from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 

@@ -13,10 +13,19 @@ from typing import Any, Protocol
 
 from msgspec.structs import asdict
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.fence_messages import FenceLease, LeaseFenced
+from ftray.base.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
+from ftray.base.wire.owner_messages import OwnersDecided
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.router import decode_payload
+from ftray.base.wire.store_messages import ObjectsPrefetched
 from ftray.exceptions import ProtocolError
+from ftray.features.succession.logic.owners import Owners
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
-from ftray.ownership.failure_detector import ProcessStatus
+from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo
@@ -24,15 +33,6 @@ from ftray.raylet.cluster.outlook import Outlook
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness
-from ftray.succession.logic.owners import Owners
-from ftray.wire import messages as m
-from ftray.wire.fence_messages import FenceLease, LeaseFenced
-from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
-from ftray.wire.owner_messages import OwnersDecided
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.reactor import Reactor
-from ftray.wire.router import decode_payload
-from ftray.wire.store_messages import ObjectsPrefetched
 
 WORKERS_MAX = 100_000
 """How many remote workers' nodes are remembered, since a former lease owner may ask how one died."""

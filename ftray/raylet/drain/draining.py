@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 import trio
 
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.gcs.state.tables import Result
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Event
@@ -28,12 +29,11 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
-from ftray.scheduling import draining as d
-from ftray.wire.reactor import Link, Reactor
+from ftray.raylet.scheduling import draining as d
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import GetDrainDeadline, StartDrain, WatchDrain
-    from ftray.wire.query_answers import DrainState
+    from ftray.base.wire.node_queries import GetDrainDeadline, StartDrain, WatchDrain
+    from ftray.base.wire.query_answers import DrainState
 
 log = logging.getLogger("ftray.raylet")
 

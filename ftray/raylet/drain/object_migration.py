@@ -15,7 +15,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence, Set
 
-from ftray.ids import short
+from ftray.base.ids import short
+from ftray.base.wire.messages import ObjectsMovedAck
+from ftray.base.wire.node_messages import TakeObjects
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.store_messages import RemoteLocation
+from ftray.features.succession.logic.owners import Owners
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.cluster.peers import Peer, PeerNodes
@@ -23,12 +28,7 @@ from ftray.raylet.drain.draining import DrainProgress
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.scheduling import draining as d
-from ftray.succession.logic.owners import Owners
-from ftray.wire.messages import ObjectsMovedAck
-from ftray.wire.node_messages import TakeObjects
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.store_messages import RemoteLocation
+from ftray.raylet.scheduling import draining as d
 
 log = logging.getLogger("ftray.raylet")
 

@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence, Set
 from functools import partial
 
-from ftray.ids import group_among, short, short_object
+from ftray.base.ids import group_among, short, short_object
+from ftray.base.wire.messages import ExitWorker, WorkerKillNotice
+from ftray.base.wire.reactor import Reactor
+from ftray.features.succession.logic.owners import Owners
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.drain.draining import DrainProgress
@@ -17,14 +20,11 @@ from ftray.raylet.leasing.actors import Actors, HostedActor
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_setup import WorkerSetups
+from ftray.raylet.scheduling import draining as d
+from ftray.raylet.scheduling.cluster import ClusterView
+from ftray.raylet.scheduling.resources import ResourceSet
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling import draining as d
-from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.resources import ResourceSet
-from ftray.succession.logic.owners import Owners
-from ftray.wire.messages import ExitWorker, WorkerKillNotice
-from ftray.wire.reactor import Reactor
 
 ACK_WAIT_MS = 1_000.0
 """How long a task's owner may take to acknowledge that its worker will be ended."""

@@ -25,12 +25,15 @@ from functools import partial
 
 import msgspec
 
-from ftray.durable.node.start_failures import StartFailures
+from ftray.base.ids import group_among, short
+from ftray.base.wire.durable_calls import ROLLBACK_FAILED
+from ftray.base.wire.messages import ActorCreation, ActorReady, CreateActor, ExitWorker, StartActor, StopActor
+from ftray.base.wire.reactor import Reactor
+from ftray.features.durable.node.start_failures import StartFailures
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
 from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import Result
-from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.leases import Leases
@@ -38,14 +41,11 @@ from ftray.raylet.leasing.preloading import Use
 from ftray.raylet.leasing.task_lease import cpus_of
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.runtime_envs.environments import Environment, Environments
+from ftray.raylet.scheduling.leases import DemandError
 from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.pool import Worker
 from ftray.raylet.workers.processes import Processes
 from ftray.runtime_env import SETUP
-from ftray.scheduling.leases import DemandError
-from ftray.wire.durable_calls import ROLLBACK_FAILED
-from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, ExitWorker, StartActor, StopActor
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

@@ -20,11 +20,22 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import (
+    LeaseDemand,
+    LeaseEnvironmentFailed,
+    LeaseGranted,
+    LeaseInfeasible,
+    ReturnLeases,
+    encode,
+)
+from ftray.base.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.store_messages import RemoteLocation
+from ftray.base.wire.usage import ClassUsage, Launchable
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.memory.logic.victims import HeapRoom
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
@@ -34,16 +45,12 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.node_search import NodeSearch
 from ftray.raylet.leasing.task_lease import TaskLease
+from ftray.raylet.memory.logic.victims import HeapRoom
 from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.scheduling.cluster import QUEUE_NODES, ClusterView
+from ftray.raylet.scheduling.demands import Demands, Key, LeaseTarget
+from ftray.raylet.scheduling.resources import ResourceSet
 from ftray.runtime_env import has_installer, has_preload
-from ftray.scheduling.cluster import QUEUE_NODES, ClusterView
-from ftray.scheduling.demands import Demands, Key, LeaseTarget
-from ftray.scheduling.resources import ResourceSet
-from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases, encode
-from ftray.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad
-from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import RemoteLocation
-from ftray.wire.usage import ClassUsage, Launchable
 
 NOTHING: Mapping[bytes, RemoteLocation] = {}
 AWAITING_SHOWN = 10

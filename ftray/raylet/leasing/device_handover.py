@@ -16,18 +16,18 @@ from collections.abc import Callable, Container
 
 import msgspec
 
-from ftray import system
-from ftray.holds import Stall, StallTimeout
+from ftray.base import system
+from ftray.base.holds import Stall, StallTimeout
+from ftray.base.wire.messages import DEVICES_WANTED, ExitWorker, FindNeeds, NeedsFound
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.scheduling.device_holders import DeviceHolders, Holder, Stage
+from ftray.raylet.scheduling.leases import DemandRow, LeaseRow, LeaseScheduler
+from ftray.raylet.scheduling.needs import Supply, blocked_resource, names_in
+from ftray.raylet.scheduling.resources import GPU
 from ftray.raylet.workers.pool import State, WorkerPool
 from ftray.raylet.workers.processes import Process, Processes
-from ftray.scheduling.device_holders import DeviceHolders, Holder, Stage
-from ftray.scheduling.leases import DemandRow, LeaseRow, LeaseScheduler
-from ftray.scheduling.needs import Supply, blocked_resource, names_in
-from ftray.scheduling.resources import GPU
-from ftray.wire.messages import DEVICES_WANTED, ExitWorker, FindNeeds, NeedsFound
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

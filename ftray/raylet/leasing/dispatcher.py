@@ -6,7 +6,9 @@ iteration then dispatches, matches, forks and reclaims.
 
 from __future__ import annotations
 
-from ftray.ids import WORKER_ID_BYTES
+from ftray.base.ids import WORKER_ID_BYTES
+from ftray.base.wire.messages import LeaseInfeasible, LeaseReclaim
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeStatus
@@ -14,11 +16,9 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.raylet.scheduling.bundles import BundleToken
+from ftray.raylet.scheduling.leases import DedicatedInfeasible, Grant
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling.bundles import BundleToken
-from ftray.scheduling.leases import DedicatedInfeasible, Grant
-from ftray.wire.messages import LeaseInfeasible, LeaseReclaim
-from ftray.wire.reactor import Reactor
 
 UNSERVED_MAX = 64
 """The most grants that may wait for a worker: more would fork faster than the machine can start processes."""

@@ -1,7 +1,7 @@
 """Fences leases for their owners, and revokes the idle leases of owners that do not respond.
 
 Role: shell around the workers' scoreboards (`store/scoreboard.py`), under the reactor's lock. `task_lease.py` has the
-stages of a lease, and `worker/submission/fences.py` the owner's side.
+stages of a lease, and `owner/shell/submission/fences.py` the owner's side.
 
 Rules:
 - An owner returns idle leases as soon as it is asked. So a lease that stays idle for `IDLE_MS`, while another client
@@ -17,14 +17,14 @@ lent); killing the worker (it may own objects).
 
 from __future__ import annotations
 
+from ftray.base.wire.fence_messages import FenceLease, LeaseFenced, LeaseSettled, SettleLease
+from ftray.base.wire.messages import DEVICES_WANTED, ExitWorker
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Periodic
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.task_lease import Stage, TaskLease
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.fence_messages import FenceLease, LeaseFenced, LeaseSettled, SettleLease
-from ftray.wire.messages import DEVICES_WANTED, ExitWorker
-from ftray.wire.reactor import Reactor
 
 CHECK_MS = 125.0
 IDLE_MS = 500.0

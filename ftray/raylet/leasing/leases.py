@@ -10,9 +10,13 @@ import logging
 from collections.abc import Hashable, Mapping
 from functools import partial
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import short
+from ftray.base.wire import messages as m
+from ftray.base.wire.domains import end_of
+from ftray.base.wire.node_messages import LeasesEnded
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.exceptions import ProtocolError
-from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
@@ -24,14 +28,10 @@ from ftray.raylet.leasing.suspended_owners import SuspendedOwners
 from ftray.raylet.leasing.task_lease import Stage, TaskLease, cpus_of, pool_key
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.objects.pull_manager import PullManager
+from ftray.raylet.scheduling.accelerators import variables_of
+from ftray.raylet.scheduling.leases import DemandError, Grant, LeaseScheduler
 from ftray.raylet.workers.pool import State, Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling.accelerators import variables_of
-from ftray.scheduling.leases import DemandError, Grant, LeaseScheduler
-from ftray.wire import messages as m
-from ftray.wire.domains import end_of
-from ftray.wire.node_messages import LeasesEnded
-from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.raylet")
 

@@ -14,16 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.ids import group_among
+from ftray.base.wire.placement import RoomWanted
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Change, GroupRecord, Table
-from ftray.ids import group_among
 from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.scheduling.cluster import QUEUE_NODES
-from ftray.scheduling.demands import Demands
-from ftray.scheduling.resources import ResourceSet
-from ftray.wire.placement import RoomWanted
+from ftray.raylet.scheduling.cluster import QUEUE_NODES
+from ftray.raylet.scheduling.demands import Demands
+from ftray.raylet.scheduling.resources import ResourceSet
 
 MOVE_MS = Backoff(1_000.0, 8_000.0)
 """The time after which half of the queue's nodes are replaced. It doubles with each move."""

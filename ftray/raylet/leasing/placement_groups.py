@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
+from ftray.base.wire.group_messages import BundlesHeld, CommitBundles, GroupMessage, PrepareBundles, ReturnBundles
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import BundlesCommitted, BundlesPrepared
 from ftray.gcs.state.tables import Code, Result
@@ -19,9 +21,7 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
-from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Report
-from ftray.wire.group_messages import BundlesHeld, CommitBundles, GroupMessage, PrepareBundles, ReturnBundles
-from ftray.wire.reactor import Reactor
+from ftray.raylet.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Report
 
 RETRY_MS = 500.0
 """The retry delay for a command that could not be made durable."""

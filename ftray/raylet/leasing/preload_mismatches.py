@@ -5,11 +5,11 @@ Role: shell, under the reactor's lock. None of the work's code has run, so the m
 
 from __future__ import annotations
 
+from ftray.base.wire.lease_messages import PreloadMismatch, PreloadVerdict
 from ftray.raylet.base.clients import Client
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.lease_messages import PreloadMismatch, PreloadVerdict
 
 
 class PreloadMismatches:

@@ -14,29 +14,29 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import content_hash
+from ftray.base.preload.libraries import is_installed, library_of
+from ftray.base.preload.planner import Load, Planner, Profile, Work
+from ftray.base.preload.spare_cpu import SAMPLE_MS, SpareCpu
+from ftray.base.wire.lease_messages import LibrariesImported
+from ftray.base.wire.messages import WorkerAssigned
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.text import is_text
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import SHARED_IMPORTS
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
-from ftray.ids import content_hash
-from ftray.memory.usage import cpu_seconds, process_bytes
-from ftray.preload.libraries import is_installed, library_of
-from ftray.preload.planner import Load, Planner, Profile, Work
-from ftray.preload.spare_cpu import SAMPLE_MS, SpareCpu
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.runtime_envs.environments import Environment
+from ftray.raylet.session.machine import memory_groups, memory_readings
 from ftray.raylet.workers import fork_messages
 from ftray.raylet.workers.pool import Libraries, Request, State, WorkerPool
 from ftray.raylet.workers.processes import Process, Processes
 from ftray.runtime_env import PRELOAD_MAX, PRELOAD_VARIABLE, is_module_name
-from ftray.session.machine import memory_groups, memory_readings
-from ftray.wire.lease_messages import LibrariesImported
-from ftray.wire.messages import WorkerAssigned
-from ftray.wire.reactor import Reactor
-from ftray.wire.text import is_text
 
 log = logging.getLogger("ftray.raylet")
 

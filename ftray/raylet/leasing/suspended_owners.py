@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from ftray.scheduling.leases import LeaseScheduler
+from ftray.raylet.scheduling.leases import LeaseScheduler
 
 
 class SuspendedOwners:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import short
+from ftray.gcs.history.events import NAME_CHARS_MAX, Error, Event, clip, worker_fault
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.history.events import NAME_CHARS_MAX, Error, Event, clip, worker_fault
-from ftray.ids import short
 from ftray.raylet.base.clients import Client, KillCause
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeStatus

@@ -23,9 +23,11 @@ from functools import partial
 
 import msgspec
 
+from ftray.base.ids import short
+from ftray.base.wire.messages import EnvironmentReady, LeaseDemand, LeaseEnvironmentFailed
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.leasing.task_lease import TaskLease
@@ -33,8 +35,6 @@ from ftray.raylet.runtime_envs.environments import Environment, Environments
 from ftray.raylet.workers.exit_records import ExitRecords, describe_exit
 from ftray.raylet.workers.pool import Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.messages import EnvironmentReady, LeaseDemand, LeaseEnvironmentFailed
-from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, WorkerDied
 from ftray.raylet.base.clients import Client, Clients
@@ -18,7 +19,6 @@ from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death, describe_exit
 from ftray.raylet.workers.pool import FAILURES_MAX, LAUNCH_FAILURES_MAX
 from ftray.raylet.workers.processes import Process, Processes
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

@@ -35,12 +35,12 @@ from typing import NamedTuple, TypeVar
 import trio
 from xxhash import xxh3_64
 
-from ftray import system
-from ftray.ids import ATTEMPT_BYTES, NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
+from ftray.base import system
+from ftray.base.ids import ATTEMPT_BYTES, NODE_ID_BYTES, OBJECT_ID_BYTES, attempt_of, object_id_of, value_id_of
+from ftray.base.wire.threads import NoThreadError
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
-from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
 

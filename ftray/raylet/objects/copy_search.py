@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from ftray.wire.node_messages import FindObjects, ObjectsFound
-from ftray.wire.pending import PendingRequests
-from ftray.wire.reactor import Link, Reactor
+from ftray.base.wire.node_messages import FindObjects, ObjectsFound
+from ftray.base.wire.pending import PendingRequests
+from ftray.base.wire.reactor import Link, Reactor
 
 FIND_MS = 2_000.0
 

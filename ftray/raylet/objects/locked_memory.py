@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
+from ftray.base.wire.reactor import Reactor
 from ftray.store.arena import Arena
 from ftray.store.arena_locks import Range, find_lock, presence_range
 from ftray.store.records import HOLDER_PREFIX, StoredObject
 from ftray.store.table import ObjectTable
-from ftray.wire.reactor import Reactor
 
 RANGE_HOLDER = HOLDER_PREFIX + b"ranges"
 POLL_MS = Backoff(5.0, 500.0)

@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
+from ftray.base.wire.node_messages import ObjectsTaken, TakeObjects
+from ftray.base.wire.reactor import Link
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.objects.pull_manager import PullManager
-from ftray.wire.node_messages import ObjectsTaken, TakeObjects
-from ftray.wire.reactor import Link
 
 
 class Purpose(enum.Enum):

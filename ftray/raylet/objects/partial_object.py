@@ -17,7 +17,7 @@ from typing import NamedTuple
 import trio
 from xxhash import xxh3_64
 
-from ftray import system
+from ftray.base import system
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.chunk_protocol import CHUNK, CHUNK_BYTES, CHUNK_BYTES_MAX, digest_of, on_disk, send_memory
 from ftray.raylet.objects.socket_stream import Stream

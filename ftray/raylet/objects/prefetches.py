@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftray.base.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 
 
 class Prefetches:

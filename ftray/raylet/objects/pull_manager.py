@@ -30,9 +30,24 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import short, short_object
+from ftray.base.wire import messages as m
+from ftray.base.wire.messages import LeaseDemand, Message
+from ftray.base.wire.node_messages import CopiesFreed, PromoteCopies
+from ftray.base.wire.reactor import Handler, Link, Reactor
+from ftray.base.wire.store_messages import (
+    EVERYWHERE,
+    EXISTS,
+    IN_FILE,
+    NO_COPY,
+    UNREACHABLE,
+    ObjectsPrefetched,
+    PrefetchObjects,
+    RemoteLocation,
+    ReplicateObjects,
+)
 from ftray.exceptions import ProtocolError
-from ftray.ids import short, short_object
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.traces import Traces
@@ -45,21 +60,6 @@ from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requeste
 from ftray.store.broadcast import BROADCAST_BYTES, Requesters
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
-from ftray.wire import messages as m
-from ftray.wire.messages import LeaseDemand, Message
-from ftray.wire.node_messages import CopiesFreed, PromoteCopies
-from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.store_messages import (
-    EVERYWHERE,
-    EXISTS,
-    IN_FILE,
-    NO_COPY,
-    UNREACHABLE,
-    ObjectsPrefetched,
-    PrefetchObjects,
-    RemoteLocation,
-    ReplicateObjects,
-)
 
 log = logging.getLogger("ftray.raylet")
 

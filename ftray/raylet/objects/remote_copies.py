@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from ftray.base.wire.messages import ObjectsMoved, decode
+from ftray.base.wire.node_messages import CopiesFreed, DropCopies, FindObjects, ObjectsFound, PromoteCopies
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.raylet.objects.copy_search import Copy, CopySearches
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.messages import ObjectsMoved, decode
-from ftray.wire.node_messages import CopiesFreed, DropCopies, FindObjects, ObjectsFound, PromoteCopies
-from ftray.wire.reactor import Link, Reactor
 
 DROP_BATCH_MS_PER_NODE = 0.5
 """Drops go to every node, so batches grow with the cluster, and cost the same number of messages a second."""

@@ -14,9 +14,13 @@ from functools import partial
 
 from msgspec.structs import astuple
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import short
+from ftray.base.wire.node_messages import CopiesFreed, TakeObjects
+from ftray.base.wire.placement import is_driver_node
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.store_messages import CopiesKept, CountNodes, FreeObjects, KeepCopies, NodesCounted, RemoteLocation
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Periodic
 from ftray.raylet.base.node_info import NodeInfo
@@ -26,13 +30,9 @@ from ftray.raylet.objects.mover import Mover
 from ftray.raylet.objects.pull_manager import PullManager, check_positions
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.scheduling.budgets import journal_reserve_bytes, optional_copy_bytes
+from ftray.raylet.scheduling.budgets import journal_reserve_bytes, optional_copy_bytes
 from ftray.store.intake import NEARLY_FULL, Intake
 from ftray.store.replication import PAUSE_MS, Replication, Report, Search, Take
-from ftray.wire.node_messages import CopiesFreed, TakeObjects
-from ftray.wire.placement import is_driver_node
-from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import CopiesKept, CountNodes, FreeObjects, KeepCopies, NodesCounted, RemoteLocation
 
 
 class Replicas:

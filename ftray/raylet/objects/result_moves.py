@@ -11,15 +11,15 @@ from __future__ import annotations
 
 from functools import partial
 
+from ftray.base.wire.node_messages import CopiesFreed, TakeObjects
+from ftray.base.wire.pending import PendingRequests
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.store_messages import MoveResult, RemoteLocation, ResultMoved
 from ftray.raylet.base.clients import Client
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.mover import Purpose
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.node_messages import CopiesFreed, TakeObjects
-from ftray.wire.pending import PendingRequests
-from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import MoveResult, RemoteLocation, ResultMoved
 
 WAIT_MS = 1_000.0
 BYTES_PER_MS = 10_000

@@ -15,8 +15,11 @@ from typing import Any
 import msgspec
 import trio
 
+from ftray.base.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, short
+from ftray.base.wire import store_messages as m
+from ftray.base.wire.messages import encode
+from ftray.base.wire.values import Message
 from ftray.exceptions import FtrayError, ProtocolError
-from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, short
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
@@ -26,9 +29,6 @@ from ftray.raylet.objects.socket_stream import Stream
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Transfers
 from ftray.store.containers import read_pinned
-from ftray.wire import store_messages as m
-from ftray.wire.messages import encode
-from ftray.wire.values import Message
 
 HEADER_BYTES_MAX = 4 << 20
 DATA_BYTES_MAX = 1 << 30

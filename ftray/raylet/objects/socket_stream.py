@@ -14,12 +14,12 @@ from collections.abc import Callable
 import trio
 from xxhash import xxh3_64_intdigest
 
-from ftray import system
-from ftray.wire import tcp
-from ftray.wire.channels import is_encrypted
-from ftray.wire.connector import Connector
-from ftray.wire.endpoints import parse_endpoint
-from ftray.wire.handshake import ROLE_TRANSFER
+from ftray.base import system
+from ftray.base.wire import tcp
+from ftray.base.wire.channels import is_encrypted
+from ftray.base.wire.connector import Connector
+from ftray.base.wire.endpoints import parse_endpoint
+from ftray.base.wire.handshake import ROLE_TRANSFER
 
 SILENCE_S = 10.0
 """A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""

@@ -19,11 +19,11 @@ from typing import NamedTuple
 
 import trio
 
+from ftray.base.wire.threads import NoThreadError
 from ftray.raylet.base.services import Services
 from ftray.store.arena import Arena
 from ftray.store.records import Job
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, SpillStoppedError, read_file, unlink_file, write_file
-from ftray.wire.threads import NoThreadError
 
 BATCH_BYTES = 4 << 20
 """Small jobs go to the thread together, up to this size."""

@@ -29,9 +29,12 @@ from typing import Any, NamedTuple
 import trio
 from msgspec.structs import astuple
 
-from ftray import system
-from ftray.config import Config
-from ftray.ids import object_id_of, short
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.ids import object_id_of, short
+from ftray.base.wire import messages as m
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.locked_memory import LockedMemory
@@ -41,9 +44,6 @@ from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import SpillingStore
-from ftray.wire import messages as m
-from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
 
 log = logging.getLogger("ftray.raylet")
 

@@ -29,9 +29,12 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import NODE_ID_BYTES
+from ftray.base.wire.channels import advance, local_ports, with_tls
+from ftray.base.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
+from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import FtrayError
-from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects import chunk_protocol
 from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Request
@@ -39,9 +42,6 @@ from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, ArenaAddress, Neighbour, pack_arena_address
-from ftray.wire.channels import advance, local_ports, with_tls
-from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

@@ -16,8 +16,11 @@ from collections.abc import Mapping
 
 import trio
 
-from ftray.backoff import Backoff
-from ftray.ids import short_object
+from ftray.base.backoff import Backoff
+from ftray.base.ids import short_object
+from ftray.base.wire.node_messages import DropCopies
+from ftray.base.wire.store_messages import NeededSlices, ObjectsMoved
+from ftray.base.wire.threads import NoThreadError
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.services import Services
@@ -26,9 +29,6 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.store.containers import Trim, trim_file
 from ftray.store.records import Job
 from ftray.store.spill_io import SpillDamagedError, SpillStoppedError
-from ftray.wire.node_messages import DropCopies
-from ftray.wire.store_messages import NeededSlices, ObjectsMoved
-from ftray.wire.threads import NoThreadError
 
 log = logging.getLogger("ftray.raylet")
 

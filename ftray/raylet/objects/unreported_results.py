@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from ftray.features.succession.logic.node import NodeSuccession
 from ftray.raylet.base.clients import Client
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.succession.logic.node import NodeSuccession
 
 
 class UnreportedResults:

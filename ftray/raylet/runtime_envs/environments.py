@@ -28,18 +28,20 @@ from typing import Any, TypeVar, cast
 import msgspec
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.hash_seed import SEED_VARIABLE, parse_seed
+from ftray.base.requirements import sent_files
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
-from ftray.hash_seed import SEED_VARIABLE, parse_seed
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.viewer_masks import ViewerMasks
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, run_installer
 from ftray.raylet.runtime_envs.job_folders import JobFolder, JobFolders
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
 from ftray.raylet.runtime_envs.plans import Plan, plan_for
-from ftray.requirements import sent_files
+from ftray.raylet.session.folders import remove_tree
 from ftray.runtime_env import (
     FILES_OWNER_VARIABLE,
     FOR_NODES,
@@ -54,8 +56,6 @@ from ftray.runtime_env import (
     redacted,
     without_variables,
 )
-from ftray.session.folders import remove_tree
-from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 

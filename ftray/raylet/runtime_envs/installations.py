@@ -22,8 +22,8 @@ from typing import Any
 import msgspec
 import trio
 
-from ftray.ids import content_hash
-from ftray.requirements import WORKING_DIR, hide_credentials, lines_of, needs_working_dir, variables_in
+from ftray.base.ids import content_hash
+from ftray.base.requirements import WORKING_DIR, hide_credentials, lines_of, needs_working_dir, variables_in
 from ftray.runtime_env import FOR_NODES, RuntimeEnv, without_variables
 
 OUTPUT_BYTES_KEPT = 1 << 16

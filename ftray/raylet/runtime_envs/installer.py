@@ -25,16 +25,16 @@ from urllib.parse import unquote
 
 import msgspec
 
-from ftray import requirements
-from ftray.projects.description import TURN_OFF
-from ftray.projects.pins import PINS_FILE, Pins
+from ftray.base import requirements
+from ftray.base.requirements import INSTALL_OPTIONS, SECRET_NAME, WORKING_DIR, Option
 from ftray.raylet.runtime_envs import pip_settings
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult
 from ftray.raylet.runtime_envs.layering import Layer
+from ftray.raylet.runtime_envs.pins import PINS_FILE, Pins
+from ftray.raylet.runtime_envs.project_description import TURN_OFF
 from ftray.raylet.runtime_envs.requirement_files import NodeReader
-from ftray.requirements import INSTALL_OPTIONS, SECRET_NAME, WORKING_DIR, Option
+from ftray.raylet.session.folders import remove_tree
 from ftray.runtime_env import expand
-from ftray.session.folders import remove_tree
 
 MESSAGE_CHARS_MAX = 8_000
 OUTPUT_BYTES_READ = 1 << 20

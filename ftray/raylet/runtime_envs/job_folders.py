@@ -22,26 +22,26 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import JOB_ID_BYTES
+from ftray.base.wire.paths import encode_path
+from ftray.base.wire.placement import DRIVER_NODE_LABEL
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.text import shown
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import JOB_FILES
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, JobState, KvRecord, Record, Table, kv_key
-from ftray.ids import JOB_ID_BYTES
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.session import job_copies
-from ftray.session.job_folder_store import JobFolderStore, Label
-from ftray.wire.paths import encode_path
-from ftray.wire.placement import DRIVER_NODE_LABEL
-from ftray.wire.reactor import Reactor
-from ftray.wire.text import shown
+from ftray.raylet.session import job_copies
+from ftray.raylet.session.job_folder_store import JobFolderStore, Label
 
 if TYPE_CHECKING:
-    from ftray.wire.node_queries import DeleteJobFiles, ListJobFiles, ReadJobFile, TakeJobFiles
-    from ftray.wire.query_answers import JobFileList
+    from ftray.base.wire.node_queries import DeleteJobFiles, ListJobFiles, ReadJobFile, TakeJobFiles
+    from ftray.base.wire.query_answers import JobFileList
 
 log = logging.getLogger("ftray.raylet")
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftray.ids import content_hash
+from ftray.base.ids import content_hash
 
 if TYPE_CHECKING:
     import zipfile

@@ -18,8 +18,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 from urllib.parse import quote
 
-from ftray.requirements import Option
-from ftray.user_input.files import UserFileError, text_of
+from ftray.base.requirements import Option
+from ftray.base.user_input.files import UserFileError, text_of
 
 IN_FILE = ("--extra-index-url", "--find-links", "--no-index", "--requirement", "--constraint")
 """Options that both tools accept in a requirements file, and whose values may hold credentials."""

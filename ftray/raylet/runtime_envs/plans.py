@@ -17,14 +17,14 @@ from typing import Any
 
 import msgspec
 
-from ftray.ids import content_hash
-from ftray.projects.description import TURN_OFF, Folder, Project, project_of
-from ftray.projects.witnesses import is_here
+from ftray.base.ids import content_hash
+from ftray.base.requirements import absolute_paths, sent_files, sent_name
 from ftray.raylet.runtime_envs.installations import installation_key
+from ftray.raylet.runtime_envs.project_description import TURN_OFF, Folder, Project, project_of
+from ftray.raylet.runtime_envs.shared_folders import is_here
+from ftray.raylet.session.scratch import JOB_FILES
 from ftray.raylet.workers.other_python import Command
-from ftray.requirements import absolute_paths, sent_files, sent_name
 from ftray.runtime_env import RuntimeEnv, expand
-from ftray.session.scratch import JOB_FILES
 
 STAMPED_FILES_MAX = 20_000
 _WRITTEN_BY_BUILDS = ("build", "__pycache__", "target")

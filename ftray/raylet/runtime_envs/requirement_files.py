@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import quote, unquote
 
-from ftray.requirements import (
+from ftray.base.requirements import (
     TEXT_CHARS_MAX,
     VARIABLE,
     WORKING_DIR,
@@ -32,7 +32,7 @@ from ftray.requirements import (
     split_requirement,
     variables_in,
 )
-from ftray.user_input.files import UserFileError, text_of
+from ftray.base.user_input.files import UserFileError, text_of
 
 FILES_MAX = 100
 

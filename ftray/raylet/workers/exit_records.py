@@ -11,13 +11,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple
 
+from ftray.base.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
+from ftray.base.wire.reactor import Reactor, Timer
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.raylet.base.clients import Client
 from ftray.raylet.workers.processes import Process
 from ftray.store.scoreboard import Scoreboard
 from ftray.store.start_marks import read_marks
-from ftray.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
-from ftray.wire.reactor import Reactor, Timer
 
 CAUSES_KEPT = 1_000
 MARKS_KEPT = 128

@@ -19,14 +19,14 @@ from typing import NamedTuple
 
 import trio
 
-from ftray import system
-from ftray.backoff import Backoff
-from ftray.hash_seed import RANDOM_SEED, SEED_VARIABLE, format_seed, parse_seed
+from ftray.base import system
+from ftray.base.backoff import Backoff
+from ftray.base.hash_seed import RANDOM_SEED, SEED_VARIABLE, format_seed, parse_seed
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
 from ftray.raylet.workers.fork_messages import MESSAGE_BYTES_MAX, Reaped, Report, Request, decode_report, encode
 from ftray.raylet.workers.fork_server import WRITING_END_MS, run_fork_server
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

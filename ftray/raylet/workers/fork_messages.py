@@ -15,7 +15,7 @@ from array import array
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
 
 MESSAGE_BYTES_MAX = 1 << 17
 

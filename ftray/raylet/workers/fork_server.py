@@ -38,7 +38,9 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.termination import attach_termination_flags, termination_flags
+from ftray.base.wire.threads import explained
 from ftray.raylet.workers.fork_messages import (
     End,
     Fork,
@@ -56,8 +58,6 @@ from ftray.raylet.workers.fork_messages import (
 )
 from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent, mark_of, signal_marked
 from ftray.store.arena import memory_file
-from ftray.wire.termination import attach_termination_flags, termination_flags
-from ftray.wire.threads import explained
 
 if TYPE_CHECKING:
     from ftray.raylet.workers.library_servers import LibraryServers
@@ -71,8 +71,8 @@ LATER = (
     "ftray.api.remote_function",
     "ftray.api.actor",
     "ftray.api.context",
-    "ftray.succession.worker.ownership_transfer",
-    "ftray.durable.actor.startup",
+    "ftray.features.succession.worker.ownership_transfer",
+    "ftray.features.durable.actor.startup",
 )
 """A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for
 them, so by default they are imported after `LATER_MS` without a request, and requests are served in between."""

@@ -22,9 +22,9 @@ from typing import NoReturn
 
 import msgspec
 
-from ftray import system
-from ftray.preload import imports, scanning  # noqa: F401 (Each worker would import it.)
-from ftray.preload.loading import Loader, UnsafeError
+from ftray.base import system
+from ftray.base.preload import imports, scanning  # noqa: F401 (Each worker would import it.)
+from ftray.base.preload.loading import Loader, UnsafeError
 from ftray.raylet.workers.fork_messages import Fork, Forked, Load, Loaded, ServerGone, decode_request, encode, receive
 from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent
 

@@ -22,7 +22,8 @@ from typing import NoReturn
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.termination import termination_flags
 from ftray.raylet.workers import other_python
 from ftray.raylet.workers.fork_messages import (
     Fork,
@@ -36,7 +37,6 @@ from ftray.raylet.workers.fork_messages import (
     receive,
 )
 from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent, reset_signals
-from ftray.wire.termination import termination_flags
 
 STALL_S = 2.0
 """A server is stuck if it forks nothing for this long, or imports without using any CPU time."""

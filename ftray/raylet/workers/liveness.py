@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
+from ftray.base.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
+from ftray.base.wire.reactor import Reactor
+from ftray.features.succession.logic.owners import Owners
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ownership.failure_detector import ProcessStatus
+from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death
 from ftray.raylet.workers.processes import Processes
-from ftray.succession.logic.owners import Owners
-from ftray.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
-from ftray.wire.reactor import Reactor
 
 CAUSE_MS = 20
 """The longest wait for the cause. A process is usually reaped a millisecond after its connections close."""

@@ -20,10 +20,10 @@ from typing import NoReturn
 
 import msgspec
 
-from ftray import system
-from ftray.hash_seed import SEED_VARIABLE, format_seed
+from ftray.base import system
+from ftray.base.hash_seed import SEED_VARIABLE, format_seed
+from ftray.base.wire.termination import attach_termination_flags
 from ftray.store.arena import memory_file
-from ftray.wire.termination import attach_termination_flags
 
 ENCODED_CHARS_MAX = 64_000
 """A request to the fork server has room for a `Command` of this length."""

@@ -42,7 +42,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ftray.backoff import Backoff
+from ftray.base.backoff import Backoff
 
 FAILURES_MAX = 5
 """This many consecutive deaths before registration are an error."""

@@ -18,7 +18,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.exit_limit import CUT_OFF
+from ftray.base.wire.messages import PrepareExit
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Client, Clients, Job, KillCause
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub, WorkerLogs
@@ -29,9 +32,6 @@ from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Ki
 from ftray.raylet.workers.other_python import is_command
 from ftray.raylet.workers.worker_program import mark_of, signal_marked
 from ftray.store.scoreboard import Scoreboard, Scoreboards
-from ftray.wire.exit_limit import CUT_OFF
-from ftray.wire.messages import PrepareExit
-from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 

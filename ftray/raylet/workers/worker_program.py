@@ -19,10 +19,10 @@ from typing import NoReturn
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.termination import termination_flags
 from ftray.raylet.workers import other_python
 from ftray.raylet.workers.fork_messages import Fork
-from ftray.wire.termination import termination_flags
 
 MARK_MODULUS = (1 << 61) - 1
 KILL_ROUNDS_MAX = 100

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ftray.chaos.programs.records import Standing
+from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine
-from ftray.tasks.records import TaskRecord
 
 
 class Reruns:

@@ -16,9 +16,9 @@ from typing import Any, Literal
 import msgspec
 
 import ftray
-from ftray import system
 from ftray.autoscaler import records
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base import system
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.programs import Shape

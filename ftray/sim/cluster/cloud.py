@@ -14,10 +14,10 @@ from math import inf
 
 import msgspec
 
-from ftray import system
 from ftray.autoscaler import records
 from ftray.autoscaler.provider import Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.base import system
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import Change, KvRecord
 from ftray.raylet.node import Node

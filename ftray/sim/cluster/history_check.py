@@ -10,14 +10,14 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from ftray.admin.job_outcomes import status_of
-from ftray.admin.job_records import FAILED, RUNNING
+from ftray.gcs.history import storage
+from ftray.gcs.history.events import ENDS_OF_NODES, node_fault
+from ftray.gcs.history.incidents import PROCESS_ENDS, event_row, incidents, outcomes_of_jobs
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import NodeState
-from ftray.history import storage
-from ftray.history.events import ENDS_OF_NODES, node_fault
-from ftray.history.incidents import PROCESS_ENDS, event_row, incidents, outcomes_of_jobs
+from ftray.operations.admin.job_outcomes import status_of
+from ftray.operations.admin.job_records import FAILED, RUNNING
 from ftray.sim.cluster.nodes import SimCluster
 
 Row = dict[str, Any]

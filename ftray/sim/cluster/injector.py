@@ -37,10 +37,15 @@ from signal import SIGKILL, SIGTERM
 
 from msgspec.structs import replace
 
+from ftray.base.config import Config
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.messages import Message, ToolReply
+from ftray.base.wire.node_queries import StartDrain
+from ftray.base.wire.queries import tool_query
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.chaos.faults import INVOLVED, MESSAGE_EVENTS, Event, Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.programs import FaultSummary
-from ftray.config import Config
 from ftray.gcs.state.tables import NodeState
 from ftray.raylet.node import Node
 from ftray.sim.cluster import messages
@@ -50,11 +55,6 @@ from ftray.sim.kernel.network import Direction
 from ftray.sim.kernel.processes import WAKE_MS, Machine, Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.kernel.sockets import Endpoint
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.messages import Message, ToolReply
-from ftray.wire.node_queries import StartDrain
-from ftray.wire.queries import tool_query
-from ftray.wire.reactor import Link, Reactor
 
 TIMEOUT_MARGIN_MS = 2_000.0
 """A node whose silence is this much shorter than `heartbeat_timeout_ms` must not be declared dead."""

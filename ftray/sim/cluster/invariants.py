@@ -9,20 +9,20 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from ftray.durable.actor.mode import DurableMode
-from ftray.durable.log.call_audit import check_calls
+from ftray.base.ids import creator_of_group, creator_tag
+from ftray.features.durable.actor.mode import DurableMode
+from ftray.features.durable.log.call_audit import check_calls
+from ftray.features.succession.logic.escape_log import FUNCTION
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
-from ftray.ids import creator_of_group, creator_tag
-from ftray.ownership.reference_types import REGISTERED
+from ftray.owner.references.types import REGISTERED
+from ftray.owner.shell.core import Core
+from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine, Process
-from ftray.succession.logic.escape_log import FUNCTION
-from ftray.tasks.audit import check_tasks
-from ftray.worker.core import Core
 
 UNUSED_LEASES_MAX = 500
 

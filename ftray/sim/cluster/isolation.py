@@ -23,7 +23,7 @@ from functools import cache
 from types import FrameType
 from typing import NoReturn, TypeVar
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.search import ended_with
 
 T = TypeVar("T")
@@ -31,11 +31,14 @@ T = TypeVar("T")
 CPU_LIMIT_S = 30.0
 RESULT_FD = 3
 _PACKAGES = (
-    "wire", "gcs", "store", "ownership", "tasks", "lineage", "scheduling", "raylet", "worker", "api", "durable",
-    "succession", "memory",
+    "base.wire", "gcs", "store", "owner", "raylet", "worker", "api", "driver", "features.durable",
+    "features.succession",
 )  # fmt: skip
 _MODULES = ("ftray.util.placement_group", "ftray.util.scheduling_strategies", "concurrent.futures", "xxhash")
-_NEED_OPTIONAL_LIBRARIES = ("ftray.durable.pickling.numpy_views", "ftray.durable.pickling.torch_views")
+_NEED_OPTIONAL_LIBRARIES = (
+    "ftray.features.durable.pickling.numpy_views",
+    "ftray.features.durable.pickling.torch_views",
+)
 
 before_exit: list[Callable[[], object]] = []
 """Called in the child after its run, for tools that have to save their data, such as a coverage tracer."""

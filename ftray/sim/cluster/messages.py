@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Literal, get_args
 
+from ftray.base.wire import reactor
+from ftray.base.wire.frames import PREFIX
+from ftray.base.wire.messages import ANY_MESSAGE, decode
+from ftray.base.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
+from ftray.base.wire.reactor import Link
 from ftray.sim.kernel.sockets import Endpoint
-from ftray.wire import reactor
-from ftray.wire.frames import PREFIX
-from ftray.wire.messages import ANY_MESSAGE, decode
-from ftray.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
-from ftray.wire.reactor import Link
 
 _WRAPPERS = (FromRemoteClient, ToRemoteClient, SequencedMessage)
 NAMES = tuple(each.__name__ for each in get_args(ANY_MESSAGE) if each not in _WRAPPERS)

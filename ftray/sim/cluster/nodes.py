@@ -8,13 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.config import config_from
+from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
 from ftray.chaos.programs import Shape
-from ftray.config import config_from
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
+from ftray.owner.shell import core as core_module
+from ftray.owner.shell.core import Core
 from ftray.raylet.node import Node
-from ftray.session.spec import NodeSpec
+from ftray.raylet.session.spec import NodeSpec
 from ftray.sim.cluster.scenario import Layout
 from ftray.sim.kernel.disk import SimFiles
 from ftray.sim.kernel.engine import Simulation
@@ -22,9 +25,6 @@ from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.kernel.syscalls import install
-from ftray.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
-from ftray.worker import core as core_module
-from ftray.worker.core import Core
 
 TOKEN = "5e" * 32
 PORT = 6380

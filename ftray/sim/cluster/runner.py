@@ -22,14 +22,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray import system
-from ftray.api.startup import joining
+from ftray.base import system
+from ftray.base.config import Config
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, judge_resumed, run_program
 from ftray.chaos.programs.billing import repeated_part
 from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Call
-from ftray.config import Config
+from ftray.driver import joining
+from ftray.owner.shell.core import Core, get_core
+from ftray.owner.shell.runtime.context import current_task
 from ftray.sim.cluster import attempts, history_check, invariants
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
@@ -41,9 +43,7 @@ from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.kernel.threads import Flag
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
 from ftray.worker import log_delivery
-from ftray.worker.core import Core, get_core
 from ftray.worker.execution.printing import MARKER
-from ftray.worker.runtime.context import current_task
 
 START_MS = 30_000.0
 HANG_MS = 90_000.0

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.chaos.programs import Shape
 from ftray.gcs.state.group_handlers import BUNDLES_MAX
 from ftray.gcs.state.tables import NodeState

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from ftray.base.wire.domains import MARKET_LABEL, ZONE_LABEL
 from ftray.chaos.faults import Fault, FaultKind, Milliseconds
 from ftray.chaos.programs import (
     Program,
@@ -38,7 +39,6 @@ from ftray.chaos.programs.surveys import with_survey
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
 from ftray.sim.cluster.settings import draw_inline_bytes, draw_settings
-from ftray.wire.domains import MARKET_LABEL, ZONE_LABEL
 
 VERSION = 1
 DURABLE_SHARE = 0.75

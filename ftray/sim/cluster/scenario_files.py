@@ -16,18 +16,18 @@ from pathlib import Path
 
 import msgspec
 
+from ftray.base.config import Config, config_from
+from ftray.base.user_input import files as user_files
+from ftray.base.user_input.files import Document, UserFileError, error_at, suggest_names
 from ftray.chaos.faults import MESSAGE_EVENTS, Fault, FaultKind
 from ftray.chaos.programs import Program, expected_values, render
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Step, is_box
-from ftray.config import Config, config_from
 from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster import messages
 from ftray.sim.cluster.fault_drawing import PERMANENT, SIMULATED
 from ftray.sim.cluster.scenario import VERSION, Scenario
 from ftray.sim.input_files import read_json
-from ftray.user_input import files as user_files
-from ftray.user_input.files import Document, UserFileError, error_at, suggest_names
 
 FAULTS_MAX = 1_000
 STEPS_MAX = 20_000

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ftray.config import Config
+from ftray.base.config import Config
 
 if TYPE_CHECKING:
     from random import Random

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from ftray.base.wire.frames import FrameDecoder
+from ftray.base.wire.reactor import Link
 from ftray.sim.cluster.messages import name_of
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import Endpoint
-from ftray.wire.frames import FrameDecoder
-from ftray.wire.reactor import Link
 
 HANDSHAKE = "Handshake"
 HANDSHAKE_MESSAGES = 4

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.gcs.journal import Journal
 from ftray.gcs.raft.errors import ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import find

@@ -23,7 +23,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
+from ftray.base.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import packages
@@ -32,8 +34,6 @@ from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Code, Result
 from ftray.sim.heads.network import Network
 from ftray.sim.heads.process import Process, SimReactor
 from ftray.sim.kernel.engine import Simulation
-from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
-from ftray.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
 
 USER = Namespace("user")
 

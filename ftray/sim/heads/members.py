@@ -11,13 +11,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ftray.base.wire.head_messages import GcsLoads
+from ftray.base.wire.messages import Message, NodeFenced
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.state import GcsState
 from ftray.raylet.cluster.membership import Membership
 from ftray.sim.heads.process import Process, SimReactor
-from ftray.wire.head_messages import GcsLoads
-from ftray.wire.messages import Message, NodeFenced
 
 if TYPE_CHECKING:
     from ftray.sim.heads.world import World

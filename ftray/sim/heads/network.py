@@ -1,6 +1,7 @@
 """The simulated network: ordered connections and their faults.
 
-Role: shell without sockets. A `SimLink` is one end of a connection, with the interface of `ftray.wire.reactor.Link`.
+Role: shell without sockets. A `SimLink` is one end of a connection, with the interface of
+`ftray.base.wire.reactor.Link`.
 
 Model
 - Each message has its own delay. Order is kept within a connection, not between connections.
@@ -24,10 +25,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ftray.base.wire.frames import FrameDecoder
+from ftray.base.wire.messages import decode, encode
 from ftray.exceptions import ProtocolError
 from ftray.sim.kernel.engine import Simulation
-from ftray.wire.frames import FrameDecoder
-from ftray.wire.messages import decode, encode
 
 if TYPE_CHECKING:
     from ftray.sim.heads.process import Process, SimReactor
@@ -85,9 +86,9 @@ class SimLink:
         self.tag: Any = None
         self.incoming = False
         self.reached = False
-        """The counterpart of `ftray.wire.reactor.Link.reached`."""
+        """The counterpart of `ftray.base.wire.reactor.Link.reached`."""
         self.refused = False
-        """The counterpart of `ftray.wire.reactor.Link.refused`."""
+        """The counterpart of `ftray.base.wire.reactor.Link.refused`."""
         self.error: Exception | None = None
         self.closed = False
         self.out = _Out()

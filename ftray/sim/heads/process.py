@@ -1,6 +1,7 @@
 """Simulated machines, each with one ftray process: crashes, freezes, slow disks, clocks.
 
-Role: shell. `SimReactor` implements the part of `ftray.wire.reactor.Reactor` that shells use, so they run unchanged.
+Role: shell. `SimReactor` implements the part of `ftray.base.wire.reactor.Reactor` that shells use, so they run
+unchanged.
 
 Rules
 - Pending events form one batch: the events run, then zero-delay timers, then `after_batch`, and only then are messages
@@ -23,11 +24,11 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.reactor import Timer
 from ftray.sim.heads.network import Network, SimLink
 from ftray.sim.kernel.disk import CrashError
 from ftray.sim.kernel.engine import Simulation
-from ftray.wire.reactor import Timer
 
 
 class SimReactor:

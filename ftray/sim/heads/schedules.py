@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftray.base.user_input.files import Document, UserFileError, error_at, suggest_names
 from ftray.sim.heads.faults import KINDS, LEADER, Fault
 from ftray.sim.input_files import read_json
-from ftray.user_input.files import Document, UserFileError, error_at, suggest_names
 
 VERSION = 1
 FAULTS_MAX = 10_000

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.gcs import leader_search, raft_host
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.shell import Timing

@@ -19,7 +19,7 @@ from functools import partial
 from types import ModuleType
 from unittest.mock import patch
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.gcs import compaction
 from ftray.gcs.client import GcsClient
 from ftray.gcs.raft import flow_control, library, snapshots

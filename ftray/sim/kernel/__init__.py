@@ -1,5 +1,5 @@
 """A simulated operating system: machines, processes, threads, signals, descriptors, sockets and files in virtual time.
 
-Production code reaches it through `ftray.system`. Each simulated thread is a greenlet, so this package needs the `sim`
-extra. `syscalls.install` binds a kernel to the interpreter for good, so every run happens in a forked process.
+Production code reaches it through `ftray.base.system`. Each simulated thread is a greenlet, so this package needs the
+`sim` extra. `syscalls.install` binds a kernel to the interpreter for good, so every run happens in a forked process.
 """

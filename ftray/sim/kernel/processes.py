@@ -20,7 +20,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel.descriptors import Description, Inode, NullDevice, RawOutput, os_error
 from ftray.sim.kernel.disk import Disk
 from ftray.sim.kernel.scheduler import (

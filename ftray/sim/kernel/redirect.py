@@ -1,8 +1,9 @@
 """Points the standard library and our dependencies at the simulated kernel.
 
-Role: part of the simulated kernel. ftray's own code goes through `ftray.system` and is not patched. Users' functions,
-asyncio, trio and cloudpickle know no such seam, so their clocks, threads, signals and pollers are replaced here. They
-then run unchanged. Users' files, sockets and subprocesses stay real, and imported modules are shared by all processes.
+Role: part of the simulated kernel. ftray's own code goes through `ftray.base.system` and is not patched. Users'
+functions, asyncio, trio and cloudpickle know no such seam, so their clocks, threads, signals and pollers are replaced
+here. They then run unchanged. Users' files, sockets and subprocesses stay real, and imported modules are shared by all
+processes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 from cloudpickle import cloudpickle
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel.threads import Local, RLock
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from greenlet import getcurrent, greenlet
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel.engine import Event, Simulation
 
 if TYPE_CHECKING:

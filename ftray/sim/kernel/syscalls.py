@@ -1,4 +1,4 @@
-"""The simulated implementation of `ftray.system`, and `install`, which binds it.
+"""The simulated implementation of `ftray.base.system`, and `install`, which binds it.
 
 Role: the top of the simulated kernel. Each call acts on the running process. There are no directories: a path is just
 a name on its machine.
@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel import descriptors, sockets, threads
 from ftray.sim.kernel.descriptors import os_error
 from ftray.sim.kernel.network import Network

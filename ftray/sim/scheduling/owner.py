@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.sim.scheduling.record import Request, RequestKind, Work
 from ftray.sim.scheduling.recorder import Recorder
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group

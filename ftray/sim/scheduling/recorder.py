@@ -10,7 +10,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.cluster.runner import World
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running

@@ -10,9 +10,9 @@ import math
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from ftray.api.startup import joining
+from ftray.base.config import Config
 from ftray.chaos.programs import Shape
-from ftray.config import Config
+from ftray.driver import joining
 from ftray.sim.cluster.runner import Report, World, run_isolated
 from ftray.sim.cluster.scenario import Layout
 from ftray.sim.kernel.threads import Flag

@@ -6,8 +6,8 @@ of a backlog, so a fault that does is found by a program that is long enough.
 
 from __future__ import annotations
 
-from ftray.config import Config
-from ftray.holds import StallTimeout
+from ftray.base.config import Config
+from ftray.base.holds import StallTimeout
 from ftray.sim.scheduling.record import NEVER, Level, Record
 
 _DEFAULTS = Config()

@@ -17,11 +17,11 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from ftray.base.serialization.codec import dump_inband
 from ftray.chaos.evidence.own_code import is_users_module
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.report import files as report_files
-from ftray.serialization.codec import dump_inband
-from ftray.session.machine import usable_cpus
+from ftray.raylet.session.machine import usable_cpus
 from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import CPU_LIMIT_S, Program, SimulationError

@@ -11,10 +11,10 @@ import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from ftray.base.user_input.files import suggest_names
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.sim.cluster.fault_drawing import log_uniform
 from ftray.sim.user.records import Moment, Trigger, Usage
-from ftray.user_input.files import suggest_names
 
 WEIGHTS = {
     Kind.KILL_WORKER: 6.0, Kind.KILL_NODE: 4.0, Kind.POWER_LOSS: 1.0, Kind.DRAIN: 1.5, Kind.FREEZE_WORKER: 1.0,

@@ -27,7 +27,7 @@ from ftray.chaos.verdicts.diagnosis import Finding
 from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.exceptions import CheckpointError
-from ftray.session import checkpoint_copies
+from ftray.raylet.session import checkpoint_copies
 from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Order, Outcome, Program, SimulationError, Trigger

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.wire.text import visible
 from ftray.chaos import record
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis
@@ -20,7 +21,6 @@ from ftray.chaos.verdicts.diagnosis import listed
 from ftray.chaos.verdicts.judge import Judge
 from ftray.sim.user.records import Outcome
 from ftray.sim.user.search import ENDLESS_MAX, Attempt, Failure, Search, UndisturbedRunError
-from ftray.wire.text import visible
 
 DETERMINISM = "determinism"
 NAMES_MAX = 8

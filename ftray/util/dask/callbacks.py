@@ -17,9 +17,9 @@ from typing import Any, ClassVar, Self
 from dask.callbacks import Callback
 
 from ftray.api.objects import put
-from ftray.serialization.pickled_names import stable_name
+from ftray.base.pickled_names import stable_name
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.dask.graph import Key, Node
-from ftray.worker.objects.refs import ObjectRef
 
 NAMES = ("ray_presubmit", "ray_postsubmit", "ray_pretask", "ray_posttask", "ray_postsubmit_all", "ray_finish")
 WIDTH = 40

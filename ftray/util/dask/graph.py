@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 from dask.core import flatten, get_dependencies, istask
 
 from ftray.api.objects import get
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.dask.shards import ShuffleStep
-from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from ftray.util.dask.fusion import Fused

@@ -16,8 +16,8 @@ from dask.base import tokenize
 from dask.core import istask
 from msgspec import Struct
 
+from ftray.owner.shell.runtime.user_calls import each_separately, run_separately
 from ftray.util.dask.graph import HAS_GRAPH_NODES, OldTask
-from ftray.worker.runtime.user_calls import each_separately, run_separately
 
 if HAS_GRAPH_NODES:
     from dask._task_spec import GraphNode, Task

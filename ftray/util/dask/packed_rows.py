@@ -21,7 +21,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from ftray.serialization.codec import deserialize, dump_inband
+from ftray.base.serialization.codec import deserialize, dump_inband
 
 _MASKED_ARRAYS = (pd.arrays.IntegerArray, pd.arrays.FloatingArray, pd.arrays.BooleanArray)
 _PLAIN_INDEXES = (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex)

@@ -30,9 +30,11 @@ from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
 from ftray.api.remote_function import RemoteFunction
-from ftray.api.startup.packaging import portable
+from ftray.driver.packaging import portable
 from ftray.exceptions import FtrayError, TaskError
-from ftray.ownership.objects import FAILED
+from ftray.owner.references.objects import FAILED
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.user_calls import run_separately
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
@@ -43,8 +45,6 @@ from ftray.util.dask.inner_calls import is_lazy_partition, with_separate_calls
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.user_calls import run_separately
 
 WATCH_MAX = 256
 """Number of tasks submitted between two polls for results."""

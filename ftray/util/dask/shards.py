@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from ftray.serialization.codec import deserialize, dump_inband
+from ftray.base.serialization.codec import deserialize, dump_inband
 
 Chunks = dict[int, list[Any]]
 """The value of a shard, by output partition: pickled lists or frames, or the pieces that `frame_steps.py` makes."""

@@ -28,11 +28,11 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBacken
 from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.objects import put
-from ftray.serialization.pickler import is_ndarray
+from ftray.base.serialization.pickler import is_ndarray
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.executor import FtrayExecutor
 from ftray.util.joblib.functions import LastFunction, argument_types
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.user_calls import SeparateCalls
 
 SHARED_BYTES_MIN = 1 << 20
 """Arrays of at least this size are stored once for all batches."""

@@ -15,8 +15,8 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any
 
+from ftray.base.serialization.codec import serialize
 from ftray.exceptions import SerializationError
-from ftray.serialization.codec import serialize
 from ftray.util.call_engine import is_plain_function
 from ftray.util.multiprocessing.worker import SCALARS
 

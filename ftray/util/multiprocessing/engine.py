@@ -18,6 +18,9 @@ from msgspec import Struct
 from ftray.api.actor import ActorClass, ActorHandle, kill
 from ftray.api.entry import get_core
 from ftray.api.objects import put
+from ftray.base.serialization.codec import deserialize, serialize
+from ftray.base.wire.threads import start_thread
+from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import (
     ActorDiedError,
     ActorUnavailableError,
@@ -26,8 +29,8 @@ from ftray.exceptions import (
     ObjectLostError,
     SerializationError,
 )
-from ftray.ownership.objects import FAILED, PENDING
-from ftray.serialization.codec import deserialize, serialize
+from ftray.owner.references.objects import FAILED, PENDING
+from ftray.owner.shell.objects.refs import ObjectRef, unreported
 from ftray.util.call_engine import CallEngine, is_plain_function
 from ftray.util.multiprocessing.progress import PoolProgress
 from ftray.util.multiprocessing.scheduler import (
@@ -57,9 +60,6 @@ from ftray.util.multiprocessing.worker import (
     PoolWorker,
     pickle_if_small,
 )
-from ftray.wire.threads import start_thread
-from ftray.wire.user_signals import raised_by_handler
-from ftray.worker.objects.refs import ObjectRef, unreported
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult

@@ -23,17 +23,17 @@ from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
 from ftray.api.lifecycle import has_lost_session, init, is_initialized
+from ftray.base.preload.scanning import Scan
+from ftray.base.serialization.codec import dump_inband
+from ftray.base.wire.threads import start_thread
+from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.preload.scanning import Scan
+from ftray.owner.shell.core import core_or_none
 from ftray.runtime_env import PRELOAD_VARIABLE
-from ftray.serialization.codec import dump_inband
 from ftray.util.multiprocessing.engine import Engine
 from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUnorderedIterator
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import CALL, MAP, STAR
-from ftray.wire.threads import start_thread
-from ftray.wire.user_signals import raised_by_handler, uninterrupted
-from ftray.worker.core import core_or_none
 
 log = logging.getLogger("ftray.util")
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.ids import INDEX0
+from ftray.base.ids import INDEX0
+from ftray.base.wire.progress_queries import PoolTurn, Turn
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.multiprocessing.scheduler import Batch
-from ftray.wire.progress_queries import PoolTurn, Turn
-from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
 
 
 @dataclass(slots=True)

@@ -19,12 +19,12 @@ from multiprocessing import TimeoutError
 from operator import iadd
 from typing import TYPE_CHECKING, Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.user_signals import deferred, uninterrupted
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.interrupts import deliver_signals
 from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import MAP
-from ftray.wire.user_signals import deferred, uninterrupted
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.interrupts import deliver_signals
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.engine import Engine

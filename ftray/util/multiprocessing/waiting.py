@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.wakeup import Wakeup
+from ftray.owner.shell.core import Core
 from ftray.util.arrivals import Arrivals
-from ftray.wire.wakeup import Wakeup
-from ftray.worker.core import Core
 
 
 class PoolArrivals(Arrivals):

@@ -30,17 +30,17 @@ from collections.abc import Callable
 from pickle import dumps
 from typing import Any
 
-from ftray import system
-from ftray.backoff import Backoff
+from ftray.base import system
+from ftray.base.backoff import Backoff
+from ftray.base.serialization.by_value import share_globals
+from ftray.base.serialization.codec import deserialize, serialize
+from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.wire.threads import start_thread
+from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import ActorExit
-from ftray.serialization.by_value import share_globals
-from ftray.serialization.codec import deserialize, serialize
-from ftray.serialization.reductions import PROTOCOL
-from ftray.wire.threads import start_thread
-from ftray.wire.user_signals import raised_by_handler
-from ftray.worker.core import get_core
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.user_calls import SeparateCalls
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.user_calls import SeparateCalls
 
 CALL = 0
 """A batch's `items` are the `(args, kwargs)` of one call."""

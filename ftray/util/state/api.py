@@ -15,15 +15,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.locating import locate
-from ftray.admin.nodes import describe_unanswered
-from ftray.admin.state import LIMIT, ClusterState
-from ftray.admin.usage import ClusterUsage
 from ftray.api.cluster.admin_access import session_connection
+from ftray.base.ids import TASK_ID_BYTES
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
-from ftray.ids import TASK_ID_BYTES
-from ftray.session.spec import endpoints_of
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.operations.admin.nodes import describe_unanswered
+from ftray.operations.admin.state import LIMIT, ClusterState
+from ftray.operations.admin.usage import ClusterUsage
+from ftray.owner.shell.core import core_or_none
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.raylet.session.spec import endpoints_of
 from ftray.util.state.common import (
     ActorState,
     JobState,
@@ -36,8 +38,6 @@ from ftray.util.state.common import (
     WorkerState,
 )
 from ftray.util.state.exception import InvalidQueryError, RayStateApiException, ServerUnavailable
-from ftray.worker.core import core_or_none
-from ftray.worker.objects.refs import ObjectRef
 
 TIMEOUT_S = 30
 

@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
-from ftray import system
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.job_logs import JobLogs
-from ftray.admin.logs import FOLLOW_S, ClusterLogs
-from ftray.admin.nodes import describe_unanswered
+from ftray.base import system
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.job_logs import JobLogs
+from ftray.operations.admin.logs import FOLLOW_S, ClusterLogs
+from ftray.operations.admin.nodes import describe_unanswered
 from ftray.util.state.api import TIMEOUT_S, connect
 from ftray.util.state.exception import RayStateApiException
 

@@ -13,12 +13,12 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray import system
-from ftray.wire.messages import ActorCreation, PushActorTask
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.runtime.coroutines import construct
 from ftray.worker.actor_host.event_loops import CANCEL_WAIT_S, Lane, LoopMode
 from ftray.worker.actor_host.host import ActorHost
-from ftray.worker.runtime.coroutines import construct
 
 FLUSH_AFTER_S = 0.001
 FLUSH_INTERVAL_MS = 25

@@ -19,19 +19,19 @@ from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask
+from ftray.base.wire.reactor import Link
 from ftray.exceptions import ActorExit
-from ftray.wire.messages import ActorCreation, PushActorTask
-from ftray.wire.reactor import Link
+from ftray.owner.shell.objects.store_client import ArgumentsPendingError
+from ftray.owner.shell.runtime.context import TaskContext, current_task
+from ftray.owner.shell.runtime.coroutines import must_await
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.threads import start_runtime_thread, until_started
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import BaseMode
 from ftray.worker.execution.arguments import stored_inputs
 from ftray.worker.execution.generators import only_async_value, yields_returns
-from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.coroutines import must_await
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import start_runtime_thread, until_started
 
 CANCEL_WAIT_S = 1.0
 """How long an exiting actor waits for the coroutines it cancels."""

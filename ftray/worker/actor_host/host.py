@@ -11,10 +11,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ftray import system
-from ftray.serialization.errors import readable
-from ftray.wire.messages import PushActorTask
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.serialization.errors import readable
+from ftray.base.wire.messages import PushActorTask
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.runtime.callbacks import Callbacks
+from ftray.owner.shell.runtime.context import TaskContext
+from ftray.owner.shell.runtime.coroutines import in_thread
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.actor_host.marking import LoadCall
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.deferred_calls import DeferredCalls
@@ -24,11 +29,6 @@ from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.callbacks import Callbacks
-from ftray.worker.runtime.context import TaskContext
-from ftray.worker.runtime.coroutines import in_thread
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.state import Runtime
 
 READ_AHEAD_MAX = 64
 """Maximum task channel reads when searching for a call to cancel."""

@@ -19,8 +19,8 @@ import traceback
 from collections.abc import Sized
 from typing import Protocol, cast
 
-from ftray import system
-from ftray.wire.reactor import Reactor
+from ftray.base import system
+from ftray.base.wire.reactor import Reactor
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 

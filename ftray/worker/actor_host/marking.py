@@ -10,9 +10,9 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask
 from ftray.store.start_marks import MARKS, split_id
-from ftray.wire.messages import ActorCreation, PushActorTask
 
 Arguments = tuple[list[Any], dict[str, Any], bool]
 LoadCall = Callable[[PushActorTask, Any, bool], Arguments]

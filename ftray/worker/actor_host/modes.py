@@ -15,16 +15,16 @@ from functools import partial
 from types import FunctionType
 from typing import Any, cast
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask
+from ftray.base.wire.reactor import Link
 from ftray.exceptions import ActorExit
-from ftray.wire.messages import ActorCreation, PushActorTask
-from ftray.wire.reactor import Link
+from ftray.owner.shell.objects.store_client import ArgumentsPendingError
+from ftray.owner.shell.runtime.context import TaskContext, current_task
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.threads import start_runtime_thread, until_started
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.execution.receiver import TERMINATE
-from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import start_runtime_thread, until_started
 
 
 class ActorMethods:

@@ -13,13 +13,21 @@ from typing import Any
 
 import msgspec
 
-from ftray import system
+from ftray.base import system
+from ftray.base.serialization.errors import remote_traceback
+from ftray.base.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.exceptions import ActorDiedError, ObjectFreedError
 from ftray.gcs.state.commands import OUT_OF_SCOPE
-from ftray.serialization.errors import remote_traceback
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.objects.store_client import ArgumentsPendingError
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.context import current_task, task_context
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.shell.submission.constructor_errors import ConstructorFailed
 from ftray.store.scoreboard import Scoreboard
 from ftray.store.start_marks import begin_marks
-from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.marking import needs_marks, with_marks
 from ftray.worker.actor_host.modes import SerialMode, ThreadMode
@@ -30,14 +38,6 @@ from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.printing import OutputCapture, actor_display_name
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import ActorMode, WorkerState
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.context import current_task, task_context
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Answer, block
-from ftray.worker.submission.constructor_errors import ConstructorFailed
 
 CREATOR_WAIT_S = 1.0
 """How long a worker whose constructor has raised delays its exit for a creator that does not answer."""

@@ -6,14 +6,14 @@ samples what the actor is doing while turns are wanted, so calls pay nothing for
 
 from __future__ import annotations
 
-from ftray.tasks.call_turns import CallTurns, Load, Phase, Turn
-from ftray.wire.call_queries import AskCallTurn, EndCallTurn
-from ftray.wire.messages import PeerHello
+from ftray.base.wire.call_queries import AskCallTurn, EndCallTurn
+from ftray.base.wire.messages import PeerHello
+from ftray.owner.shell.rpc.peers import Peers, Reply
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.tasks.call_turns import CallTurns, Load, Phase, Turn
 from ftray.worker.execution.receiver import Item, TaskReceiver, Termination
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.rpc.peers import Peers, Reply
-from ftray.worker.runtime.state import Runtime
 
 SAMPLE_MS = 5.0
 

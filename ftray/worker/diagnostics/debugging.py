@@ -32,7 +32,7 @@ from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from ftray.worker.runtime.context import current_task
+from ftray.owner.shell.runtime.context import current_task
 
 if TYPE_CHECKING:
     from pdb import Pdb

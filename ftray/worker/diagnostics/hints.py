@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import logging
 
-from ftray import system
-from ftray.waits.notices import Notice, Spilled
-from ftray.wire.text import visible
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.runtime.waiting import GetWaiter
+from ftray.base import system
+from ftray.base.wire.text import visible
+from ftray.operations.waits.notices import Notice, Spilled
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.runtime.waiting import GetWaiter
 
 log = logging.getLogger("ftray.worker")
 

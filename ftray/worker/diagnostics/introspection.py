@@ -15,26 +15,26 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from ftray.ids import object_id_of, return_id, short_object
-from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
-from ftray.ownership.reference_audit import reasons
-from ftray.ownership.references import Entry
-from ftray.tasks.records import TaskRecord
-from ftray.wire import process_queries as q
-from ftray.wire.queries import Handlers
-from ftray.wire.task_reports import ProcessTasks
-from ftray.wire.text import shown
+from ftray.base.ids import object_id_of, return_id, short_object
+from ftray.base.wire import process_queries as q
+from ftray.base.wire.queries import Handlers
+from ftray.base.wire.task_reports import ProcessTasks
+from ftray.base.wire.text import shown
+from ftray.owner.references.audit import reasons
+from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING
+from ftray.owner.references.table import Entry
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
+from ftray.owner.shell.submission.cancellation import TaskCanceller
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
+from ftray.owner.shell.submission.unfinished_tasks import UnfinishedTasks
+from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.diagnostics import stacks
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorSubmitter
-from ftray.worker.submission.cancellation import TaskCanceller
-from ftray.worker.submission.task_submitter import TaskSubmitter
-from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 
 if TYPE_CHECKING:
-    from ftray.wire import query_answers as answers
+    from ftray.base.wire import query_answers as answers
 
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
 

@@ -22,13 +22,15 @@ from collections.abc import Iterable, Iterator
 from types import AsyncGeneratorType, FrameType
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.signals import PTRACE_SCOPE, STACK_FILE, STACK_SIGNAL
+from ftray.base.wire.text import shown
 from ftray.store.arena import memory_file
-from ftray.wire.reactor import Link
-from ftray.wire.signals import PTRACE_SCOPE, STACK_FILE, STACK_SIGNAL
-from ftray.wire.text import shown
 
 PR_SET_PTRACER = 0x59616D61
+
+_RUNTIME_FOLDERS = ("/ftray/base/wire/", "/ftray/owner/", "/ftray/worker/")
 
 
 def install_stack_signal() -> None:
@@ -59,7 +61,7 @@ def snapshot(limit: int) -> list[dict[str, Any]]:
             continue  # the thread that is answering
         frames = traceback.extract_stack(frame)
         if ident == current:  # it answers while it waits: show the call it waits in
-            while frames and "/ftray/w" in frames[-1].filename:
+            while frames and any(each in frames[-1].filename for each in _RUNTIME_FOLDERS):
                 frames.pop()
         row = {"thread": name, "frames": [_line(f.filename, f.lineno, f.name) for f in reversed(frames)]}
         rows.append((name != "MainThread", name, [row, *_coroutines(name, frame)]))

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ftray import system
-from ftray.ids import return_id, short_object
-from ftray.tasks.dispatch import Lease
-from ftray.tasks.records import TaskRecord
-from ftray.wire.messages import IN_STORE, LeaseGranted, TraceEvents, Value
-from ftray.wire.traces import event_line
+from ftray.base import system
+from ftray.base.ids import return_id, short_object
+from ftray.base.wire.messages import IN_STORE, LeaseGranted, TraceEvents, Value
+from ftray.base.wire.traces import event_line
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.tasks.dispatch import Lease
+from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.observer import TaskObserver
-from ftray.worker.runtime.state import Runtime
 
 
 class Tracer(TaskObserver):

@@ -9,19 +9,19 @@ from collections.abc import Iterable
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from ftray import system
-from ftray.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, return_id
-from ftray.tasks.records import TaskRecord
-from ftray.tasks.states import QUEUED, RACING, SENT, WAITING
-from ftray.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
-from ftray.wire.text import visible
-from ftray.worker.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
-from ftray.worker.runtime.context import TaskContext
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorSubmitter
-from ftray.worker.submission.placement_groups import GroupWatcher
-from ftray.worker.submission.task_submitter import TaskSubmitter
-from ftray.worker.submission.wait_reasons import GROUP_READY, WaitReasons, awaits_group
+from ftray.base import system
+from ftray.base.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, return_id
+from ftray.base.wire.text import visible
+from ftray.operations.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
+from ftray.owner.shell.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
+from ftray.owner.shell.runtime.context import TaskContext
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
+from ftray.owner.shell.submission.placement_groups import GroupWatcher
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
+from ftray.owner.shell.submission.wait_reasons import GROUP_READY, WaitReasons, awaits_group
+from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.states import QUEUED, RACING, SENT, WAITING
 
 if TYPE_CHECKING:
     from ftray.worker.actor_host.modes import BaseMode

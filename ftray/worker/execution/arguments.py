@@ -3,7 +3,7 @@
 Role: shell, in workers.
 
 Rule: a task whose arguments may hold references is bracketed by `begin_task` and `end_task`
-(`ownership/references.py`). Its reply ends it.
+(`owner/references/table.py`). Its reply ends it.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from ftray import system
-from ftray.ids import value_id_of
-from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
-from ftray.serialization.errors import load_task_error
-from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
-from ftray.wire.messages import ERROR, IN_STORE, INLINE
+from ftray.base import system
+from ftray.base.ids import value_id_of
+from ftray.base.serialization.codec import deserialize, deserialize_args, loading_refs
+from ftray.base.serialization.errors import load_task_error
+from ftray.base.serialization.pointers import Slice, is_pointer, owner_in, slice_in
+from ftray.base.wire.messages import ERROR, IN_STORE, INLINE
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import Item
 from ftray.worker.execution.state import Push
 from ftray.worker.execution.task_events import TaskEvents
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.runtime.state import Runtime
 
 AHEAD_MAX = 32
 """How many queued tasks, and how many arguments of each, are pinned along with those of the running one."""

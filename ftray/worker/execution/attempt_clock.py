@@ -5,9 +5,9 @@ Role: shell, in a worker's main thread. Each report is written at once: the task
 
 from __future__ import annotations
 
-from ftray import system
-from ftray.wire.reactor import Link
-from ftray.wire.task_messages import TaskClock
+from ftray.base import system
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.task_messages import TaskClock
 
 
 class AttemptClock:

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from ftray import system
-from ftray.wire.reactor import Link
-from ftray.wire.task_messages import AttemptReport
+from ftray.base import system
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.task_messages import AttemptReport
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.costs import OwnerCosts
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.costs import OwnerCosts
 
 ANNOUNCE_MS = 100.0
 

@@ -1,4 +1,4 @@
-"""The worker's side of task cancellation. For the owner's side, see `worker/submission/cancellation.py`.
+"""The worker's side of task cancellation. For the owner's side, see `owner/shell/submission/cancellation.py`.
 
 Role: shell, under the runtime's lock. The worker drops a cancelled task that has not started, interrupts a running one
 (`task_interrupts.py`), or, with `force`, dies with it.
@@ -16,9 +16,13 @@ from __future__ import annotations
 
 import signal
 
-from ftray import system
-from ftray.tasks.streams import DROPPED
-from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerIdle
+from ftray.base import system
+from ftray.base.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerIdle
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.cancellation import TaskCanceller
+from ftray.owner.tasks.streams import DROPPED
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
@@ -27,10 +31,6 @@ from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_interrupts import TaskInterrupts
-from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.cancellation import TaskCanceller
 
 GRACE_MS = 200.0
 """How long an interrupted task may take to end, in a worker that owns objects held by others."""

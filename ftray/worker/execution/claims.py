@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import count
 
+from ftray.base.wire.frames import PREFIX
+from ftray.base.wire.messages import Message, TaskDone, TaskReturns, encode
+from ftray.base.wire.reactor import Link
 from ftray.store.scoreboard import REPLIES_BYTES, Scoreboard
-from ftray.wire.frames import PREFIX
-from ftray.wire.messages import Message, TaskDone, TaskReturns, encode
-from ftray.wire.reactor import Link
 
 
 def is_plain(reply: Message) -> bool:

@@ -21,20 +21,20 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ftray import system
-from ftray.ids import TASK_ID_BYTES
-from ftray.ownership.objects import PENDING
-from ftray.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
-from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, Awaited
-from ftray.wire.reactor import Link, wake
+from ftray.base import system
+from ftray.base.ids import TASK_ID_BYTES
+from ftray.base.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
+from ftray.base.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, Awaited
+from ftray.base.wire.reactor import Link, wake
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Waiter, block
 from ftray.worker.execution.attempt_reports import AttemptReports
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
-from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Waiter, block
 
 
 class _Probe(msgspec.Struct, eq=False):

@@ -20,15 +20,15 @@ from typing import Any
 
 import msgspec
 
-from ftray.ownership.objects import PENDING
-from ftray.wire.messages import PushActorTask
-from ftray.wire.reactor import Link
+from ftray.base.wire.messages import PushActorTask
+from ftray.base.wire.reactor import Link
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Callback
 from ftray.worker.execution.arguments import stored_inputs
 from ftray.worker.execution.receiver import TaskReceiver, Termination
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Callback
 
 
 class _Call(msgspec.Struct, eq=False):

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import logging
 
-from ftray import system
-from ftray.wire.paths import received
-from ftray.worker.runtime.current_directory import current_directory
-from ftray.worker.runtime.state import Runtime
+from ftray.base import system
+from ftray.base.wire.paths import received
+from ftray.owner.shell.runtime.current_directory import current_directory
+from ftray.owner.shell.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 

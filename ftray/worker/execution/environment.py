@@ -25,8 +25,16 @@ from typing import Any
 
 import msgspec
 
-from ftray import system
-from ftray.ids import driver_prefix
+from ftray.base import system
+from ftray.base.ids import driver_prefix
+from ftray.base.serialization.errors import remote_traceback
+from ftray.base.wire.messages import EnvironmentReady, WorkerAssigned
+from ftray.base.wire.paths import received
+from ftray.owner.shell.rpc.import_paths import enter, installed_paths, relocate
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.context import TaskContext
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Answer
 from ftray.runtime_env import (
     FOR_NODES,
     HOOK_URI,
@@ -37,19 +45,11 @@ from ftray.runtime_env import (
     decode,
     expand,
 )
-from ftray.serialization.errors import remote_traceback
-from ftray.wire.messages import EnvironmentReady, WorkerAssigned
-from ftray.wire.paths import received
 from ftray.worker.execution.directory import WorkerDirectory
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.gpus import set_visible_gpus
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.printing import OutputCapture
-from ftray.worker.rpc.import_paths import enter, installed_paths, relocate
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.context import TaskContext
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Answer
 
 log = logging.getLogger("ftray.worker")
 

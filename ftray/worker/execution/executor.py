@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import DEVICES_WANTED, CreateActor, ExitWorker, Message, PushActorTask, WorkerAssigned
+from ftray.base.wire.task_messages import PauseOutput
 from ftray.exceptions import ActorExit
-from ftray.wire.messages import DEVICES_WANTED, CreateActor, ExitWorker, Message, PushActorTask, WorkerAssigned
-from ftray.wire.task_messages import PauseOutput
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import block
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.migration import Migration
@@ -27,8 +29,6 @@ from ftray.worker.execution.shutdown import Shutdown
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_runner import TaskRunner
 from ftray.worker.execution.usage_meter import SLOW_S, UsageMeter
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import block
 
 FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001

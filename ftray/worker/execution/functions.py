@@ -14,13 +14,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ftray.backoff import Backoff
-from ftray.wire.messages import PeerHello, PushTask
+from ftray.base.backoff import Backoff
+from ftray.base.wire.messages import PeerHello, PushTask
+from ftray.owner.shell.rpc.function_table import FunctionTable
+from ftray.owner.shell.runtime.callbacks import Callbacks
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.state import Push
 from ftray.worker.execution.variables import Variables, loading_piece
-from ftray.worker.rpc.function_table import FunctionTable
-from ftray.worker.runtime.callbacks import Callbacks
-from ftray.worker.runtime.state import Runtime
 
 CHECK_BYTES = 8 << 20
 RECHECK_MS = Backoff(500.0, 30_000.0)

@@ -29,27 +29,27 @@ import sys
 from collections.abc import Callable, Container, Sequence
 from typing import Any, NamedTuple
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import value_id_of
+from ftray.base.serialization.codec import Serialized, deserialize, serialize
+from ftray.base.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
+from ftray.base.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
+from ftray.base.wire.reactor import Link, wake
+from ftray.base.wire.values import UNCOMPARED
 from ftray.exceptions import UsageTypeError
-from ftray.ids import value_id_of
-from ftray.serialization.codec import Serialized, deserialize, serialize
-from ftray.serialization.digests import comparable_form, digest_of, digest_of_item, sample_of
-from ftray.tasks.streams import Window, item_id
-from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
-from ftray.wire.reactor import Link, wake
-from ftray.wire.values import UNCOMPARED
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.shell.runtime.coroutines import checkpoint, waker
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Waiter, block
+from ftray.owner.tasks.streams import Window, item_id
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.output_pauses import OutputPauses
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.runtime.coroutines import checkpoint, waker
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Waiter, block
 
 FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001

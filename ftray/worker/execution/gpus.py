@@ -16,13 +16,13 @@ import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from ftray import system
+from ftray.base import system
+from ftray.base.pickled_names import stable_name
+from ftray.raylet.scheduling.accelerators import VARIABLES
 from ftray.runtime_env import HOOKS_VARIABLE, decode
-from ftray.scheduling.accelerators import VARIABLES
-from ftray.serialization.pickled_names import stable_name
 
 if TYPE_CHECKING:
-    from ftray.wire.messages import WorkerAssigned
+    from ftray.base.wire.messages import WorkerAssigned
 
 OVERRIDE_ON_ZERO = "ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 NOSET = "EXPERIMENTAL_NOSET_"

@@ -15,14 +15,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
-from ftray import system
-from ftray.preload.imports import STALE, LibraryFinder, is_installed_module
-from ftray.preload.libraries import PRELOADED, large_packages, package_of
+from ftray.base import system
+from ftray.base.preload.imports import STALE, LibraryFinder, is_installed_module
+from ftray.base.preload.libraries import PRELOADED, large_packages, package_of
+from ftray.base.wire.lease_messages import LibrariesImported, PreloadMismatch
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.runtime_env import PRELOAD_MAX, is_module_name
-from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
 
 REPORT_MS = 20
 SPARE_AFTER_MS = 20
@@ -72,7 +72,7 @@ class LibraryWatch:
     def check(self, *pickles: bytes) -> None:
         """Does not return if the task or actor with this code and these arguments needs another worker."""
         if self._may_wait:
-            from ftray.preload.scanning import Scan  # Most workers never need it.
+            from ftray.base.preload.scanning import Scan  # Most workers never need it.
 
             scan = Scan(*pickles)
             imported = scan.loading.packages | scan.starting.packages
@@ -82,7 +82,7 @@ class LibraryWatch:
             self._move(problem)
 
     def _find_problem(self, pickles: tuple[bytes, ...]) -> str:
-        from ftray.preload.scanning import ANY, Scan  # The library server has imported it.
+        from ftray.base.preload.scanning import ANY, Scan  # The library server has imported it.
 
         finder = self._finder
         scan = Scan(*map(bytes, pickles))

@@ -12,13 +12,13 @@ Rejected: refusing new connections (a caller could not tell that from a crash).
 
 from __future__ import annotations
 
-from ftray import system
-from ftray.wire.handshake import ROLE_TASK
-from ftray.wire.messages import CallsReturned
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.wire.handshake import ROLE_TASK
+from ftray.base.wire.messages import CallsReturned
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.state import Runtime
 
 DISCONNECT_WAIT_S = 1.0
 """How long callers may take to disconnect: an interpreter may be busy."""

@@ -13,11 +13,11 @@ from functools import partial
 
 import msgspec
 
-from ftray.wire.lease_messages import FindNeeds, NeedsFound
-from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.awaited_work import AwaitedWork, Need, Step, WhatIsAwaited
+from ftray.base.wire.lease_messages import FindNeeds, NeedsFound
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.awaited_work import AwaitedWork, Need, Step, WhatIsAwaited
 
 
 class _Search(msgspec.Struct):

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ftray.wire.reactor import Link
-from ftray.wire.task_messages import PauseOutput
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.task_messages import PauseOutput
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.state import Runtime
 
 PAUSE_MS_MAX = 10_000
 

@@ -22,20 +22,20 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Sized
 
-from ftray import system
-from ftray.ids import INDEX0
-from ftray.ownership.objects import PENDING
-from ftray.wire.messages import ExitWorker, TasksReturned, WorkerOwnerOnly, WorkerOwnsState
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.ids import INDEX0
+from ftray.base.wire.messages import ExitWorker, TasksReturned, WorkerOwnerOnly, WorkerOwnsState
+from ftray.base.wire.reactor import Link
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.gcs_access import GcsAccess
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Waiter
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.rpc.gcs_access import GcsAccess
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Waiter
-from ftray.worker.submission.actor_submitter import ActorSubmitter
-from ftray.worker.submission.task_submitter import TaskSubmitter
 
 QUIET_MS = 200.0
 TRANSFER_AFTER_MS = 1_000.0

@@ -22,9 +22,9 @@ import sys
 from types import WrapperDescriptorType
 from typing import Any
 
-from ftray import system
-from ftray.wire.text import visible
-from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.base import system
+from ftray.base.wire.text import visible
+from ftray.owner.shell.runtime.context import TaskContext, current_task
 
 MARKER = "\x01ftray-task:"
 """Prefix of a line that names the source of the following output. The raylet strips it."""

@@ -15,18 +15,18 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, NamedTuple
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.fence_messages import LeaseBegins, LeaseFenced
+from ftray.base.wire.internal_errors import end_worker
+from ftray.base.wire.messages import CreateActor, Message, PeerHello, PushActorTask, PushTask
+from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.wakeup import Wakeup
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.shell.runtime.flushing import flush_links
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.store.scoreboard import IDLE, Scoreboard
-from ftray.wire.fence_messages import LeaseBegins, LeaseFenced
-from ftray.wire.internal_errors import end_worker
-from ftray.wire.messages import CreateActor, Message, PeerHello, PushActorTask, PushTask
-from ftray.wire.reactor import Link, Reactor
-from ftray.wire.wakeup import Wakeup
 from ftray.worker.execution.claims import Claims
 from ftray.worker.execution.printing import OutputCapture
-from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.runtime.flushing import flush_links
-from ftray.worker.runtime.state import Runtime
 
 TERMINATE = "__ftray_terminate__"
 FLUSH_INTERVAL_MS = 5

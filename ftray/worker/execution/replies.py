@@ -15,16 +15,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray import system
-from ftray.tasks.held_results import Holds
-from ftray.wire.messages import Message, PeerHello, Ref, TaskDone, TaskFailed, TaskReturns, TasksReturned
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.wire.messages import Message, PeerHello, Ref, TaskDone, TaskFailed, TaskReturns, TasksReturned
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Waiter, block
+from ftray.owner.tasks.held_results import Holds
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Waiter, block
 
 HANDOFF_WAIT_MS = 1_000.0
 """How long an exit waits for the acknowledgement of returned references. Without it a successor takes them over."""

@@ -13,24 +13,24 @@ from pickle import dumps
 from types import GeneratorType
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.ids import return_id, value_id_of
+from ftray.base.serialization.codec import Serialized, serialize
+from ftray.base.serialization.digests import comparable_form, digest_of, is_irregular
+from ftray.base.serialization.errors import readable, task_error_payload
+from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.task_messages import MAY_SLICE, SLICED
+from ftray.base.wire.values import SLICE
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
-from ftray.ids import return_id, value_id_of
-from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.digests import comparable_form, digest_of, is_irregular
-from ftray.serialization.errors import readable, task_error_payload
-from ftray.serialization.reductions import PROTOCOL
-from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
-from ftray.wire.reactor import Link
-from ftray.wire.task_messages import MAY_SLICE, SLICED
-from ftray.wire.values import SLICE
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.generators import GeneratorRunner, only_value, yields_returns
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
-from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.rpc.liveness import Liveness
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.state import Runtime
 
 BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""

@@ -30,12 +30,17 @@ from typing import NoReturn
 
 import msgspec
 
-from ftray import system
-from ftray.wire.exit_limit import CUT_OFF
-from ftray.wire.messages import ReportTimeline, Unregister
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.signals import EXIT_SIGNAL
-from ftray.wire.termination import termination_flags
+from ftray.base import system
+from ftray.base.wire.exit_limit import CUT_OFF
+from ftray.base.wire.messages import ReportTimeline, Unregister
+from ftray.base.wire.process_endpoints import parse_process_endpoint
+from ftray.base.wire.signals import EXIT_SIGNAL
+from ftray.base.wire.termination import termination_flags
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime import interrupts
+from ftray.owner.shell.runtime.flushing import flush_before_exit
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import block, wait_events, wait_lock
 from ftray.worker.execution.finalization import finalize, wait_for_threads
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.migration import Migration
@@ -46,11 +51,6 @@ from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.execution.task_interrupts import is_importing
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime import interrupts
-from ftray.worker.runtime.flushing import flush_before_exit
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import block, wait_events, wait_lock
 
 log = logging.getLogger("ftray.worker")
 

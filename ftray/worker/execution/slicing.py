@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ftray.serialization.codec import HUGE_BYTES, Serialized
+from ftray.base.serialization.codec import HUGE_BYTES, Serialized
+from ftray.base.wire.task_messages import SLICED, SLICES_MIN
 from ftray.store.containers import checksums_in, container_bytes, parts_of
-from ftray.wire.task_messages import SLICED, SLICES_MIN
 
 TINY_BYTES = 256
 """About the size of a pointer."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from typing import Any, Protocol
 
-from ftray import system
-from ftray.wire.messages import ActorCreation, PushActorTask, PushTask
-from ftray.wire.reactor import Link
-from ftray.worker.runtime.context import current_task
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation, PushActorTask, PushTask
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.runtime.context import current_task
 
 Push = PushTask | PushActorTask
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.worker.execution.state import Push
 
 TASK = "task"

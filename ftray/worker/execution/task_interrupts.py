@@ -19,18 +19,21 @@ import signal
 from collections.abc import Collection
 from types import CodeType, FrameType
 
-from ftray import system
-from ftray.backoff import Backoff
-from ftray.wire.signals import CANCEL_SIGNAL
-from ftray.wire.user_signals import is_uninterrupted
+from ftray.base import system
+from ftray.base.backoff import Backoff
+from ftray.base.wire.signals import CANCEL_SIGNAL
+from ftray.base.wire.user_signals import is_uninterrupted
+from ftray.owner.shell.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, WRAPPER_CODE
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.threads import start_runtime_thread
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, WRAPPER_CODE
-from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.threads import start_runtime_thread
 
 RETRY_S = Backoff(0.001, 0.02, factor=1.5)
 NO_THREAD_RETRY_MS = 50.0
-FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.scheduling.", "ftray.api.", "ftray.checkpoints.api.")
+FTRAY_MODULES = (
+    *RUNTIME_MODULES, "ftray.store.", "ftray.raylet.scheduling.", "ftray.api.", "ftray.driver.",
+    "ftray.features.checkpoints.api.",
+)  # fmt: skip
 
 
 def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) -> bool:

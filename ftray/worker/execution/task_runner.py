@@ -10,11 +10,15 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from ftray import system
-from ftray.serialization.by_value import keep_classes
-from ftray.serialization.codec import deserialize_args
-from ftray.wire.messages import PushTask, TasksReturned
-from ftray.wire.reactor import Link
+from ftray.base import system
+from ftray.base.serialization.by_value import keep_classes
+from ftray.base.serialization.codec import deserialize_args
+from ftray.base.wire.messages import PushTask, TasksReturned
+from ftray.base.wire.reactor import Link
+from ftray.owner.shell.objects.store_client import ArgumentsPendingError
+from ftray.owner.shell.runtime.context import TaskContext, current_task
+from ftray.owner.shell.runtime.fork_guard import end_child
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.directory import WorkerDirectory
@@ -24,10 +28,6 @@ from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.state import Runtime
 
 
 class TaskRunner:

@@ -21,17 +21,17 @@ import resource
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import PushTask, ReportUsage, TaskUsage
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.store import private_maps
-from ftray.wire.messages import PushTask, ReportUsage, TaskUsage
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
-from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.state import Runtime
 
 if TYPE_CHECKING:
-    from ftray.wire.query_answers import LoneTask
+    from ftray.base.wire.query_answers import LoneTask
 
 INTERVAL_S = 0.05
 SLOW_S, EXTRA_EVERY_S, EXTRAS_MAX = 0.005, 0.25, 20

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from ftray.preload.imports import was_preloaded
+from ftray.base.preload.imports import was_preloaded
 
 THREADS = 2
 ROWS = 100_000

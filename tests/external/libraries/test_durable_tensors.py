@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import SerializationError
+from ftray.features.durable.pickling.actor_state import StateCodec
 
 
 class State:

@@ -15,7 +15,7 @@ import pytest
 from polars.testing import assert_frame_equal, assert_series_equal
 
 import ftray
-from ftray.serialization.codec import deserialize, dump_inband, serialize
+from ftray.base.serialization.codec import deserialize, dump_inband, serialize
 from ftray.store.arena import Arena
 
 ROWS = 140_000
@@ -191,7 +191,7 @@ class Absent:
             raise ModuleNotFoundError(name)
 sys.meta_path.insert(0, Absent())
 import polars as pl
-from ftray.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, serialize
 frame = pl.select(n=pl.int_range(50_000)).with_columns(s=pl.concat_list(pl.format("a long string {{}}", "n")))[9:]
 packed = serialize(frame)
 assert len(packed.inband) < 2_000

@@ -33,7 +33,7 @@ from external.libraries.preload_computations import (
 )
 
 import ftray
-from ftray.preload.libraries import PRELOADED, UNSAFE
+from ftray.base.preload.libraries import PRELOADED, UNSAFE
 from ftray.runtime_env import THREAD_VARIABLES
 
 RUNS = int(os.environ.get("PRELOADING_RUNS", "200"))

@@ -103,7 +103,7 @@ def test_every_parameter_and_option_is_there_or_listed(surfaces: tuple[Surface, 
 
 def test_init_takes_all_of_rays_options(surfaces: tuple[Surface, Surface]) -> None:
     from ftray import init
-    from ftray.api.startup.init_types import check_names
+    from ftray.driver.init_types import check_names
 
     rays, ours = surfaces
     check_names(dict.fromkeys(set(rays[":init"]) - set(ours[":init"])), init)

@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 
 import ftray
 from ftray import cloudpickle
-from ftray.checkpoints.fingerprint import Fingerprinter
+from ftray.base.serialization import pickler
+from ftray.base.serialization.codec import deserialize, serialize
 from ftray.cluster_utils import Cluster
-from ftray.durable.actor.replay import digest_of
-from ftray.durable.pickling.actor_state import StateCodec
-from ftray.serialization import pickler
-from ftray.serialization.codec import deserialize, serialize
+from ftray.features.checkpoints.fingerprint import Fingerprinter
+from ftray.features.durable.actor.replay import digest_of
+from ftray.features.durable.pickling.actor_state import StateCodec
 from ftray.store import private_maps
 from ftray.store.arena import Arena
 

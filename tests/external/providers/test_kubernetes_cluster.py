@@ -29,12 +29,12 @@ JOB = """
 import os, sys
 import ftray
 from support.programs.autoscaled_job import run_autoscaled_job
-from ftray.admin.autoscaling import read_spec
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
+from ftray.operations.admin.autoscaling import read_spec
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
 from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.providers import create_provider
-from ftray.wire.handshake import cluster_id_of
+from ftray.base.wire.handshake import cluster_id_of
 
 def ask(text):
     print(text)

@@ -19,13 +19,13 @@ from external.providers.slurm_servers import Slurm, missing, running_slurm, unti
 from support.programs.autoscaled_job import NODE_TYPE, run_autoscaled_job
 
 import ftray
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, MachineState, Provider, ProviderError
 from ftray.autoscaler.providers.slurm import Options, create
 from ftray.autoscaler.spec import NodeType
+from ftray.base.wire.domains import MARKET_LABEL, SPOT, end_of
 from ftray.cluster_utils import Cluster
-from ftray.wire.domains import MARKET_LABEL, SPOT, end_of
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 

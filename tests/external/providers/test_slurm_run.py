@@ -17,7 +17,7 @@ import psutil
 import pytest
 from external.providers.slurm_servers import NODES, Slurm, missing, running_slurm, until
 
-from ftray.admin import certificates
+from ftray.operations.admin import certificates
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 
@@ -183,8 +183,8 @@ def test_under_salloc_on_a_machine_without_a_node(slurm: Slurm, tmp_path: Path) 
 
 
 SURVIVE = """
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
 
 @ftray.remote(scheduling_strategy="SPREAD")
 def square(number):
@@ -212,7 +212,7 @@ def test_the_program_survives_a_failed_machine_and_a_killed_leader(slurm: Slurm,
     leader = NODES[2 + job.told("started")]
     for process in slurm.processes(job.id, leader):
         with contextlib.suppress(psutil.Error):
-            if "ftray.slurm.agent" not in " ".join(process.cmdline()):
+            if "ftray.operations.slurm.agent" not in " ".join(process.cmdline()):
                 process.kill()
     until(lambda: f"lost {leader}" in job.output, "the report of the loss")
     for process in slurm.processes(job.id, "n2"):

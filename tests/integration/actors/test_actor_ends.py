@@ -31,8 +31,8 @@ from support.processes import (
 import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
-from ftray.wire.messages import ClientReply
-from ftray.worker.core import get_core
+from ftray.base.wire.messages import ClientReply
+from ftray.owner.shell.core import get_core
 
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 

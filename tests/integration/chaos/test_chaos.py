@@ -16,7 +16,7 @@ from support.processes import MARK, ROOT, is_running, kill_marked, marked, wait_
 
 from ftray.chaos.program import DriverSpec, Program
 from ftray.chaos.record import Run, decode
-from ftray.session import signals
+from ftray.raylet.session import signals
 
 SMALL = """
 duration_s = 0.5
@@ -188,8 +188,8 @@ def test_what_a_killed_run_had_stopped_is_ended_by_the_next_and_nothing_else() -
     """The run stops a process, and is killed. Another process has the id that the list says, but began later."""
     code = """
 import json, os, subprocess, sys, time
-from ftray.session import signals
-from ftray.session import scratch
+from ftray.raylet.session import signals
+from ftray.raylet.session import scratch
 folder = scratch.make()
 one, other = (subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2))
 signals.stop(one.pid, folder)

@@ -11,9 +11,9 @@ import pytest
 from support.processes import wait_until
 
 import ftray
+from ftray.owner.shell.core import get_core
 from ftray.util import FtrayExecutor
 from ftray.util.multiprocessing import Pool
-from ftray.worker.core import get_core
 
 SESSION = {"num_cpus": 2}
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from support.command_line import Shell, wait_for_end
 
-from ftray.session.folders import find_sessions
+from ftray.raylet.session.folders import find_sessions
 
 
 @pytest.fixture

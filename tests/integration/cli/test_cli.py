@@ -15,7 +15,7 @@ from support.processes import environ_where_the_folder_is_gone, freeze
 
 import ftray
 from ftray.api.entry import running_core
-from ftray.session.folders import find_sessions
+from ftray.raylet.session.folders import find_sessions
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.command_line import TIMEOUT_S
 
-from ftray.ids import short_object
+from ftray.base.ids import short_object
 
 pytestmark = pytest.mark.heavy
 

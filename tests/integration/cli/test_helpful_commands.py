@@ -19,13 +19,13 @@ from click.testing import CliRunner, Result
 from support.processes import is_running, run_driver, wait_for_none, wait_for_text, wait_until
 
 import ftray
-from ftray.admin import connection as connections
-from ftray.admin.kinds import ID_KINDS, KINDS, impossible_value
-from ftray.admin.locating import locate
-from ftray.admin.task_stream import read_stream
 from ftray.cli import listing, main
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.job_submission import JobSubmissionClient
+from ftray.operations.admin import connection as connections
+from ftray.operations.admin.kinds import ID_KINDS, KINDS, impossible_value
+from ftray.operations.admin.locating import locate
+from ftray.operations.admin.task_stream import read_stream
 from ftray.util import state
 from ftray.util.placement_group import placement_group
 

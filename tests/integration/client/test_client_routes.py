@@ -14,10 +14,10 @@ from support.processes import wait_for_file
 from support.sshd import SshClient, SshServer, file_on
 
 import ftray
-from ftray.admin import certificates
-from ftray.admin.dashboard_servers import find_servers
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import ClientDisconnectedError, ClusterNotFoundError, TlsError
+from ftray.operations.admin import certificates
+from ftray.operations.admin.dashboard_servers import find_servers
 
 pytestmark = pytest.mark.heavy
 

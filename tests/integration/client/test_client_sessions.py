@@ -18,9 +18,8 @@ from support.other_systems import run_as
 from support.processes import is_running, wait_for_file, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.rotation import Rotation
-from ftray.client.transport import messages as m
+from ftray.base.wire import handshake
+from ftray.base.wire.tokens import Tokens
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import (
     AuthenticationError,
@@ -29,11 +28,12 @@ from ftray.exceptions import (
     GetTimeoutError,
     ProtocolVersionError,
 )
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.rotation import Rotation
+from ftray.operations.client.transport import messages as m
+from ftray.owner.shell.core import get_core
 from ftray.util import prefetch, state
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.wire import handshake
-from ftray.wire.tokens import Tokens
-from ftray.worker.core import get_core
 
 MEMORY_BYTES = 128 << 20
 
@@ -259,8 +259,8 @@ def test_output_for_a_client_that_does_not_read_is_dropped(cluster: Cluster, tmp
 PORTABLE_PROGRAM = """
 import asyncio, signal, sys, threading
 import ftray
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.rotation import Rotation
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.rotation import Rotation
 from ftray.util.executor import FtrayExecutor
 
 ftray.init(sys.argv[1], runtime_env={"working_dir": ".", "env_vars": {"COLOUR": "red"}})

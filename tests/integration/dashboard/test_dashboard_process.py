@@ -15,11 +15,11 @@ import pytest
 from support.processes import freeze, is_running, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.dashboards import find_dashboards
-from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.namespaces import DASHBOARDS
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.dashboards import find_dashboards
+from ftray.operations.admin.locating import locate
 
 HEALTH = ("/healthz", "/readyz", "/api/gcs_healthz", "/api/local_raylet_healthz")
 

@@ -15,9 +15,9 @@ from starlette.routing import WebSocketRoute
 from support.processes import wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
-from ftray.dashboard.routes import ROUTE_MODULES
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.operations.dashboard.routes import ROUTE_MODULES
 
 SESSION = {"num_cpus": 2, "include_dashboard": True, "dashboard_port": 0}
 PUBLIC = {
@@ -49,7 +49,9 @@ def rows(api, kind, **fields):
 def test_only_the_health_checks_and_the_login_are_open(session, api):
     with ClusterConnection(locate(session.session_dir)) as connection:
         routes = [
-            r for name in ROUTE_MODULES for r in import_module(f"ftray.dashboard.routes.{name}").routes(connection)
+            r
+            for name in ROUTE_MODULES
+            for r in import_module(f"ftray.operations.dashboard.routes.{name}").routes(connection)
         ]
     with httpx.Client(base_url=api.base_url, trust_env=False, verify=False, timeout=30) as stranger:
         opened = {
@@ -63,7 +65,7 @@ def test_only_the_health_checks_and_the_login_are_open(session, api):
 
 
 def test_the_pages_files_are_served_and_name_nothing_elsewhere(api):
-    folder = Path(ftray.__file__).parent / "dashboard" / "static"
+    folder = Path(ftray.__file__).parent / "operations" / "dashboard" / "static"
     for path in [*folder.rglob("*.js"), folder / "style.css", folder / "index.html"]:
         text = api.get("/" if path.suffix == ".html" else f"/static/{path.relative_to(folder)}").text
         assert text == path.read_text()

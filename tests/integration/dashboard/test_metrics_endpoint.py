@@ -11,9 +11,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.processes import freeze, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.metrics import utilization
 from ftray.cluster_utils import Cluster
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.metrics import utilization
 from ftray.util.metrics import Counter, Gauge, Histogram
 
 

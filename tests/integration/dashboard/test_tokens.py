@@ -19,22 +19,22 @@ from support.submitted_jobs import client_of, connect, finished
 
 import ftray
 import ftray.util.state
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.kinds import KINDS
-from ftray.admin.locating import locate
 from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.base.wire.node_queries import ListArchivedLogs, ListTasks, ReadArchivedLog, Relay
+from ftray.base.wire.tokens import VIEWER_REFUSAL, Tokens
+from ftray.base.wire.tool_client import ToolClient, ToolError
+from ftray.base.wire.viewers import QUERIES
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
-from ftray.dashboard import viewers
-from ftray.dashboard.app import all_routes
 from ftray.exceptions import AuthenticationError, FtrayError
 from ftray.gcs.state.namespaces import AUTOSCALER, REGISTRY
 from ftray.gcs.state.tables import Table
 from ftray.job_submission import JobSubmissionClient
-from ftray.wire.node_queries import ListArchivedLogs, ListTasks, ReadArchivedLog, Relay
-from ftray.wire.tokens import VIEWER_REFUSAL, Tokens
-from ftray.wire.tool_client import ToolClient, ToolError
-from ftray.wire.viewers import QUERIES
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.kinds import KINDS
+from ftray.operations.admin.locating import locate
+from ftray.operations.dashboard import viewers
+from ftray.operations.dashboard.app import all_routes
 
 pytestmark = pytest.mark.heavy
 
@@ -220,7 +220,7 @@ def test_a_job_the_dashboard_the_autoscaler_and_a_restarted_head_follow_a_rotati
 
     first = "ab" * 32
     monkeypatch.setenv("FTRAY_TOKEN", first)
-    monkeypatch.setattr("ftray.admin.rotation.OVERLAP_S", 0)
+    monkeypatch.setattr("ftray.operations.admin.rotation.OVERLAP_S", 0)
     os.mkfifo(tmp_path / "go")
     program = "import ftray; ftray.init(); print(ftray.get(ftray.remote(resources={'extra': 1})(lambda: 42).remote()))"
     with monkeypatch.context() as patch:
@@ -257,7 +257,7 @@ def test_a_job_the_dashboard_the_autoscaler_and_a_restarted_head_follow_a_rotati
 
 
 def test_a_node_updates_its_token_file_and_a_rotation_waits_while_it_cannot(tmp_path, monkeypatch):
-    monkeypatch.setattr("ftray.admin.rotation.OVERLAP_S", 0)
+    monkeypatch.setattr("ftray.operations.admin.rotation.OVERLAP_S", 0)
     file = tmp_path / "folder" / "token"
     file.parent.mkdir()
     with Cluster(heads=1, nodes=0) as cluster:

@@ -18,12 +18,12 @@ from support.processes import is_running, run_driver, wait_until
 from support.programs.autoscaled_job import NODE_TYPE, run_autoscaled_job
 
 import ftray
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.autoscaler.provider import Machine
 from ftray.cluster_utils import Cluster
-from ftray.session import scratch
-from ftray.session.folders import find_sessions
-from ftray.session.job_folder_store import kept_folders
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.raylet.session import scratch
+from ftray.raylet.session.folders import find_sessions
+from ftray.raylet.session.job_folder_store import kept_folders
 
 pytestmark = pytest.mark.heavy
 

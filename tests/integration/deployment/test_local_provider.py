@@ -19,7 +19,7 @@ from support.processes import is_running, wait_until
 from ftray.autoscaler.provider import Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.providers.local import LocalProvider
 from ftray.autoscaler.teardown import terminate_all
-from ftray.session import dir_lock, scratch
+from ftray.raylet.session import dir_lock, scratch
 
 pytestmark = pytest.mark.heavy
 

@@ -19,7 +19,7 @@ from support.processes import ROOT, wait_for_file
 
 import ftray
 from ftray.cluster_utils import free_ports
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 UNIT = (ROOT / "deploy/systemd/ftray.service").read_text()
 ENVIRONMENT_FILE = (ROOT / "deploy/systemd/ftray.env").read_text()

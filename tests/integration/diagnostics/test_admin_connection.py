@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.processes import freeze
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.locating import locate
-from ftray.admin.node_queries import KEPT_QUERIES_MIN, KeptLinks
+from ftray.base.wire.reactor import Reactor
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.tables import Table
-from ftray.wire.reactor import Reactor
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.operations.admin.node_queries import KEPT_QUERIES_MIN, KeptLinks
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def test_kept_links_are_shared_and_replaced_when_they_break(cluster, monkeypatch
             return {reply.error for reply in replies}
 
         monkeypatch.setattr(Reactor, "connect", counted)
-        monkeypatch.setattr("ftray.system.descriptor_limit", lambda: 4096)
+        monkeypatch.setattr("ftray.base.system.descriptor_limit", lambda: 4096)
         connection.kept_links = KeptLinks()
         with ThreadPoolExecutor(3) as threads:
             assert list(threads.map(errors, [20] * 4)) == [{""}] * 4 and len(links) == 1
@@ -86,7 +86,7 @@ def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(cluster, tmp_p
 
         with monkeypatch.context() as patch:
             patch.setattr(Reactor, "connect", counted)
-            patch.setattr("ftray.admin.node_queries.QUERIES_AT_ONCE", 4)
+            patch.setattr("ftray.operations.admin.node_queries.QUERIES_AT_ONCE", 4)
             replies = connection.query([(endpoint, "node", {}) for endpoint in endpoints[:2] * 50], 20, 20)
         assert [reply.json()["node"]["node_id"] for reply in replies] == [each.hex() for each in nodes] * 50
         assert max(descriptors) - descriptors[0] < 40, "a large cluster must not exhaust the descriptors"

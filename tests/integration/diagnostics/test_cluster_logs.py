@@ -16,16 +16,16 @@ from click.testing import CliRunner
 from support.processes import freeze, run_driver, wait_until
 
 import ftray
-from ftray.admin.archive import ArchiveReader
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
-from ftray.admin.logs import ClusterLogs, LogFile, LogNotFoundError
 from ftray.api.cluster.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.tables import Table
+from ftray.operations.admin.archive import ArchiveReader
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
+from ftray.operations.admin.logs import ClusterLogs, LogFile, LogNotFoundError
+from ftray.owner.shell.core import get_core
 from ftray.util.state import get_actor, get_log, list_logs
-from ftray.worker.core import get_core
 
 FILE_BYTES = 2_000
 

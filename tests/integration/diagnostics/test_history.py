@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from support.processes import Driver, wait_until
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.history import failed_tasks, incidents, job_outcomes, read_history
-from ftray.admin.jobs import JobTable
 from ftray.cluster_utils import Cluster
-from ftray.history.costs import duration
+from ftray.gcs.history.costs import duration
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.history import failed_tasks, incidents, job_outcomes, read_history
+from ftray.operations.admin.jobs import JobTable
 
 START = "import ftray, os, sys\nsession = ftray.init('auto')\nsay(ftray.get_runtime_context().get_job_id())\n"
 slow = pytest.mark.slow
@@ -127,9 +127,9 @@ def test_a_worker_killed_for_memory_is_an_incident_in_an_embedded_session(empty_
     code = """
         import ftray, time
         from support.processes import wait_until
-        from ftray.admin.connection import ClusterConnection
-        from ftray.admin.locating import locate
-        from ftray.admin.history import incidents, read_history
+        from ftray.operations.admin.connection import ClusterConnection
+        from ftray.operations.admin.locating import locate
+        from ftray.operations.admin.history import incidents, read_history
 
         @ftray.remote(max_retries=0)
         def hog():

@@ -15,9 +15,9 @@ from click.testing import CliRunner
 from support.processes import check_drained, wait_until
 
 import ftray
-from ftray.admin.memory_report import build, confirmed
 from ftray.api.context import ask_raylet
 from ftray.cli import main
+from ftray.operations.admin.memory_report import build, confirmed
 
 pytestmark = pytest.mark.heavy
 
@@ -104,7 +104,7 @@ class TestMemory:
 
     def test_a_leak_is_found(self, session: Any) -> None:
         """The checker can fail: an owner that forgets to free is caught."""
-        from ftray.worker.core import get_core
+        from ftray.owner.shell.core import get_core
 
         core = get_core()
         freed = core.objects.free_in_store

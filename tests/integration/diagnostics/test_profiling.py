@@ -23,16 +23,16 @@ from support import refusals
 from support.processes import is_running, run_driver, wait_for_file, wait_for_none, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.messages import ToolQuery
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
 from ftray.raylet.admin import spy
 from ftray.raylet.admin.profiles import PROFILES_MAX
 from ftray.util import state
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.messages import ToolQuery
 
 ftray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 

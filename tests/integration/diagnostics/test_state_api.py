@@ -11,12 +11,12 @@ from click.testing import CliRunner
 from support.processes import Driver, wait_for_file, wait_until
 
 import ftray
-from ftray.admin.actions import kill_node
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.locating import locate
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient
+from ftray.operations.admin.actions import kill_node
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.locating import locate
 from ftray.util import state
 from ftray.util.state.exception import RayStateApiException
 

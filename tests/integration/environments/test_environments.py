@@ -19,15 +19,15 @@ import pytest
 from support.processes import Driver, run_driver, wait_for_file, wait_until
 
 import ftray
-from ftray.api.startup import joining
+from ftray.base.ids import content_hash
+from ftray.driver import joining
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGES
-from ftray.ids import content_hash
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
 from ftray.runtime_env import THREAD_VARIABLES, RuntimeEnv
-from ftray.worker.core import get_core
-from ftray.worker.runtime.waiting import Answer, block
 
 SESSION = {"num_cpus": 2, "runtime_env": {"env_vars": {"WHOSE": "job", "JOB": "yes"}}}
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]

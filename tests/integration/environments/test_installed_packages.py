@@ -369,7 +369,7 @@ def test_libraries_are_preloaded_in_the_environments_interpreter(tool: str) -> N
         import alpha
         import numpy  # noqa: F401
 
-        from ftray.preload.imports import was_preloaded
+        from ftray.base.preload.imports import was_preloaded
 
         return alpha.VERSION, was_preloaded("alpha"), was_preloaded("numpy")
 

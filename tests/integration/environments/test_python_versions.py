@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from ftray.base.wire import handshake
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.wire import handshake
 
 BOTH_VERSIONS = rf"runs Python 3\.99, but .* runs Python 3\.{sys.version_info.minor}"
 
@@ -18,7 +18,7 @@ BOTH_VERSIONS = rf"runs Python 3\.99, but .* runs Python 3\.{sys.version_info.mi
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """After a call, this process and new ones state version 3.99."""
-    (tmp_path / "sitecustomize.py").write_text("from ftray.wire import handshake\nhandshake.PYTHON_MINOR = 99\n")
+    (tmp_path / "sitecustomize.py").write_text("from ftray.base.wire import handshake\nhandshake.PYTHON_MINOR = 99\n")
 
     def apply() -> None:
         monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")

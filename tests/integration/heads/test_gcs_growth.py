@@ -8,7 +8,7 @@ import ftray
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, JOB_KEYS
 from ftray.gcs.state.tables import KvRecord, Table
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 
 def keys() -> set[str]:

@@ -18,8 +18,8 @@ from ftray.cluster_utils import Cluster
 from ftray.exceptions import GetTimeoutError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Change, KvRecord, Record, Result, Table, kv_key
-from ftray.worker.core import get_core
-from ftray.worker.rpc import gcs_access
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.rpc import gcs_access
 
 
 @ftray.remote(num_cpus=0.1, max_concurrency=2)

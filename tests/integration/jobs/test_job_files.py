@@ -16,15 +16,15 @@ import msgspec
 import pytest
 from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
-from ftray.admin.job_records import ATTEMPT, key_of
-from ftray.admin.jobs import JobTable
+from ftray.base.wire.tokens import Tokens
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.gcs.state.namespaces import JOB_FILES, JOB_SUBMISSIONS
 from ftray.job_submission import JobRequestError, JobSubmissionClient
-from ftray.jobs.fetching import IncompleteFetchError
-from ftray.session.folders import remove_tree
-from ftray.session.scratch import job_files_root
-from ftray.wire.tokens import Tokens
+from ftray.operations.admin.job_records import ATTEMPT, key_of
+from ftray.operations.admin.jobs import JobTable
+from ftray.operations.jobs.fetching import IncompleteFetchError
+from ftray.raylet.session.folders import remove_tree
+from ftray.raylet.session.scratch import job_files_root
 
 pytestmark = pytest.mark.heavy
 

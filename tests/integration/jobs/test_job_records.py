@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
-from ftray.admin.job_logs import JobLogs
-from ftray.admin.jobs import JobTable
+from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND
 from ftray.cluster_utils import Cluster
-from ftray.wire.domains import MARKET_LABEL, ON_DEMAND
+from ftray.operations.admin.job_logs import JobLogs
+from ftray.operations.admin.jobs import JobTable
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ftray.session import scratch
+from ftray.raylet.session import scratch
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold_starts]
 
@@ -72,8 +72,8 @@ def test_job_gets_neither_secret_files_nor_the_token_and_still_reaches_its_clust
 
 ALLOCATION = """
 import os, sys
-from ftray.slurm.agent import Plan
-from ftray.slurm.cluster import AllocationCluster
+from ftray.operations.slurm.agent import Plan
+from ftray.operations.slurm.cluster import AllocationCluster
 
 plan = Plan(heads=["n1"], options={"n1": ["--num-cpus=1", "--include-dashboard=False"]}, interface="lo")
 srun = ["env", "SLURMD_NODENAME=n1"]

@@ -23,16 +23,16 @@ from support.package_index import build_wheel
 from support.processes import freeze
 from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
-from ftray.admin.connection import ClusterConnection
-from ftray.admin.job_records import JobRequest
-from ftray.admin.jobs import JobTable
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError
 from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.tables import JobState, Table
 from ftray.job_submission import JobStatus, JobSubmissionClient, JobType
-from ftray.jobs import submitter, uploads
-from ftray.jobs.submitter import JobSubmitter
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.job_records import JobRequest
+from ftray.operations.admin.jobs import JobTable
+from ftray.operations.jobs import submitter, uploads
+from ftray.operations.jobs.submitter import JobSubmitter
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 

@@ -11,7 +11,7 @@ import pytest
 from support.processes import check_drained
 
 import ftray
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 SESSION = {"num_cpus": 2}
 pytestmark = pytest.mark.usefixtures("session")
@@ -35,7 +35,7 @@ def die_before_the_reply() -> None:
 
 def die_before_item(last: int) -> None:
     """The same for an item of a generator."""
-    from ftray.tasks.streams import Window
+    from ftray.owner.tasks.streams import Window
 
     yielded = Window.yielded
 
@@ -86,7 +86,7 @@ def test_values_are_of_the_last_run(where: str, sizes: list[list[int]], tmp_path
     assert len(os.listdir(tmp_path)) == len(sizes)
 
     # What an earlier run writes late is of no interest to anybody.
-    from ftray.serialization.codec import serialize
+    from ftray.base.serialization.codec import serialize
 
     core = get_core()
     if sizes[-1][0] == LARGE:

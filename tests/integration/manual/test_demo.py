@@ -22,9 +22,9 @@ import pytest
 from click.testing import CliRunner
 from support.processes import MARK, ROOT, kill_marked, marked, wait_for_none, wait_until
 
-from ftray.demo import command, job
-from ftray.demo.counting import Counts, differences
-from ftray.demo.killer import DRIVER, WORKER, victims
+from ftray.chaos.demo import command, job
+from ftray.chaos.demo.counting import Counts, differences
+from ftray.chaos.demo.killer import DRIVER, WORKER, victims
 
 pytestmark = pytest.mark.heavy
 
@@ -141,7 +141,7 @@ def test_a_job_that_goes_on_has_a_sum_of_each_pass(session: Any, tmp_path: Path)
     """Two rounds, and three more: the second pass is whole, of the third there is only the first round. Last, since
     its session stays until the end of the module, and the demo begins its own."""
     answers = [True, True, True, False]
-    files = [str(path) for path in sorted((ROOT / "ftray" / "demo").glob("*.py"))]
+    files = [str(path) for path in sorted((ROOT / "ftray" / "chaos" / "demo").glob("*.py"))]
     chunks = [files[index % len(files) :][:1] for index in range(job.CHUNKS_PER_ROUND + 2)]
     sums = job.run(chunks, str(tmp_path / "trace"), lambda: answers.pop(0))
     assert answers == [] and len(sums) == 3

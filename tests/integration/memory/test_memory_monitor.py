@@ -12,11 +12,11 @@ import pytest
 from support.processes import wait_until
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.chaos.workloads.clients import UnknownOutcomeError
 from ftray.chaos.workloads.durable import call_through_relay
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
-from ftray.memory.usage import ProcessTrees, process_bytes
+from ftray.raylet.memory.usage import ProcessTrees, process_bytes
 
 pytestmark = pytest.mark.heavy
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from support.machines import NAMESPACES, ROOT, Container, container, why_not
 
-from ftray.session import folders
-from ftray.session.dir_lock import State
+from ftray.raylet.session import folders
+from ftray.raylet.session.dir_lock import State
 
 WHY_NOT = why_not()
 pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.needs("namespaces")]

@@ -14,12 +14,12 @@ from support.clients import Tunnel, client_of, head_address
 from support.processes import wait_until
 
 import ftray
+from ftray.base.wire.endpoints import split_address
+from ftray.base.wire.handshake import CHALLENGE, HELLO
+from ftray.base.wire.tool_client import ToolClient
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError
 from ftray.job_submission import JobSubmissionClient
-from ftray.wire.endpoints import split_address
-from ftray.wire.handshake import CHALLENGE, HELLO
-from ftray.wire.tool_client import ToolClient
 
 SECRET = "a planted secret"
 

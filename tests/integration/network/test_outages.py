@@ -79,7 +79,7 @@ print("kept", len(ftray.get(kept)))
 
 WORD_COUNT = """
 import pathlib, sysconfig
-from ftray.demo import counting, job
+from ftray.chaos.demo import counting, job
 
 @ftray.remote(num_cpus=0, resources={"a": 1})
 class Total:

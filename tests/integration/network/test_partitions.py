@@ -12,10 +12,10 @@ import pytest
 from support.processes import wait_for_file, wait_until
 
 import ftray
+from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.conditions import Condition
 from ftray.chaos.layered import LayeredCluster
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from ftray.wire.tool_client import ToolClient
 
 pytestmark = pytest.mark.slow
 LIMIT_S = 20.0

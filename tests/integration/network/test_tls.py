@@ -17,12 +17,12 @@ import pytest
 from support.certificates import made, redated
 from support.machines import TOKEN, Machine, network
 
-from ftray.admin import certificates
+from ftray.base.wire.handshake import FORMAT, MAGIC
+from ftray.base.wire.tls_folder import DAY_S
 from ftray.cluster_utils import Cluster, ClusterError
 from ftray.exceptions import TlsError
 from ftray.job_submission import JobSubmissionClient
-from ftray.wire.handshake import FORMAT, MAGIC
-from ftray.wire.tls_folder import DAY_S
+from ftray.operations.admin import certificates
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300), pytest.mark.python_build]
 

@@ -12,9 +12,9 @@ from support.machines import network, outage
 from support.network_devices import in_network
 from support.wire_hosts import Recorder, make_reactor
 
-from ftray.wire import tcp
-from ftray.wire.handshake import ROLE_GCS, ROLE_TASK
-from ftray.wire.messages import WorkerBlocked
+from ftray.base.wire import tcp
+from ftray.base.wire.handshake import ROLE_GCS, ROLE_TASK
+from ftray.base.wire.messages import WorkerBlocked
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.needs("namespaces")]
 

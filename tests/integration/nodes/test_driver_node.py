@@ -11,13 +11,13 @@ from support.machines import network
 from support.processes import Driver, run_driver, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.history import incidents, read_history
-from ftray.admin.state import ClusterState
+from ftray.base.wire.placement import is_driver_node
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError
 from ftray.gcs.state.tables import JobState, NodeState, Table
-from ftray.wire.placement import is_driver_node
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.history import incidents, read_history
+from ftray.operations.admin.state import ClusterState
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +173,7 @@ def test_a_wrong_token_is_named_also_while_a_head_is_down(cluster, elsewhere, mo
 
 @pytest.mark.slow
 def test_another_python_is_refused(elsewhere, tmp_path, monkeypatch):
-    (tmp_path / "sitecustomize.py").write_text("from ftray.wire import handshake\nhandshake.PYTHON_MINOR = 99\n")
+    (tmp_path / "sitecustomize.py").write_text("from ftray.base.wire import handshake\nhandshake.PYTHON_MINOR = 99\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     with pytest.raises(FtrayError, match=r"cannot join the cluster .* runs Python 3\.99"):
         ftray.init()

@@ -20,11 +20,11 @@ from support.processes import wait_until
 from support.raylet_node import Driver, NodeProcess
 
 import ftray
+from ftray.base.wire.internal_errors import REPORT_PREFIX
+from ftray.base.wire.messages import ExitWorker, WorkerIdle
 from ftray.exceptions import ActorDiedError, TaskError, TaskUnschedulableError, WorkerCrashedError
+from ftray.owner.shell.core import get_core
 from ftray.raylet.leasing.leases import Leases
-from ftray.wire.internal_errors import REPORT_PREFIX
-from ftray.wire.messages import ExitWorker, WorkerIdle
-from ftray.worker.core import get_core
 
 
 @pytest.fixture

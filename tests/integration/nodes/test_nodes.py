@@ -16,7 +16,7 @@ from support.processes import meet, wait_for_file, wait_for_none, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
@@ -86,7 +86,7 @@ class Keeper:
 
 def used(cluster: Cluster) -> dict[str, int]:
     """Nodes whose object stores hold anything, and how much."""
-    from ftray.wire.tool_client import ToolClient
+    from ftray.base.wire.tool_client import ToolClient
 
     found = {}
     for node in cluster.nodes:

@@ -14,13 +14,13 @@ import pytest
 from support.processes import freeze, wait_for_file, wait_for_none, wait_for_text, wait_until
 
 import ftray
+from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.conditions import Condition
 from ftray.chaos.driver_leaks import held
 from ftray.chaos.layered import LayeredCluster
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
+from ftray.owner.shell.core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from ftray.wire.tool_client import ToolClient
-from ftray.worker.core import get_core
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits]
 LIMIT_S = 30.0

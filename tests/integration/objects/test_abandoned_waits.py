@@ -12,8 +12,8 @@ import trio
 from support.processes import wait_for_file, wait_until
 
 import ftray
+from ftray.owner.shell.core import get_core
 from ftray.util.placement_group import placement_group
-from ftray.worker.core import get_core
 
 
 @pytest.fixture(scope="module", autouse=True)

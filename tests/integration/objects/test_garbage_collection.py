@@ -14,8 +14,8 @@ from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
+from ftray.owner.shell.core import get_core
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import ftray
-from ftray.admin.state import ClusterState
 from ftray.experimental import get_object_locations
+from ftray.operations.admin.state import ClusterState
+from ftray.owner.shell.objects.parallel_copy import PART_BYTES, copy_in_parallel
 from ftray.util.state.api import connect
-from ftray.worker.objects.parallel_copy import PART_BYTES, copy_in_parallel
 
 SESSION = {"num_cpus": 2, "object_store_memory": 32 << 20}
 pytestmark = pytest.mark.heavy

@@ -33,7 +33,7 @@ def cluster() -> Iterator[Cluster]:
 
 def query(cluster: Cluster, node: NodeProcess, what: str) -> Any:
     """What a node says of itself."""
-    from ftray.wire.tool_client import ToolClient
+    from ftray.base.wire.tool_client import ToolClient
 
     with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(cluster.token)) as tool:
         return tool.query(what)

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
+from ftray.base.ids import group_resource
+from ftray.base.wire import messages as m
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, Code, GroupRecord, GroupState, Table
-from ftray.ids import group_resource
-from ftray.wire import messages as m
 
 
 class Cluster:

@@ -53,7 +53,7 @@ def test_files_that_are_read_again_and_again_are_no_use_of_memory(tmp_path: Path
         run(
             f"""
             {group.join}
-            from ftray.session.machine import memory_groups, memory_readings
+            from ftray.raylet.session.machine import memory_groups, memory_readings
 
             with open({str(tmp_path / "data")!r}, "wb") as file:
                 for _ in range(200):
@@ -122,7 +122,7 @@ def test_a_node_offers_the_cpus_that_it_gets_time_on() -> None:
 def test_a_node_offers_the_cpus_that_it_may_run_on() -> None:
     run(
         """
-        from ftray.session.spec import NodeSpec, resources_of
+        from ftray.raylet.session.spec import NodeSpec, resources_of
 
         assert resources_of(NodeSpec())["CPU"] <= len(os.sched_getaffinity(0))
         os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])

@@ -17,7 +17,7 @@ import trio
 
 import ftray
 from ftray import exceptions
-from ftray.api.local import backlog
+from ftray.driver.local import backlog
 from ftray.util import state
 
 SESSION = {"local_mode": True, "num_cpus": 4, "namespace": "team", "runtime_env": {"env_vars": {"OF_JOB": "1"}}}

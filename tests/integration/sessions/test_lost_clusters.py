@@ -15,8 +15,8 @@ from support.processes import wait_until
 import ftray
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import ClusterNotFoundError, LocalRayletDiedError
-from ftray.session.folders import read_session
-from ftray.ssh import agent
+from ftray.operations.ssh import agent
+from ftray.raylet.session.folders import read_session
 from ftray.util.multiprocessing import Pool
 
 pytestmark = pytest.mark.heavy

@@ -22,8 +22,9 @@ from ftray.cli import COMMANDS, main
 
 root = pathlib.Path(ftray.__file__).parent
 patterns = (
-    "*.py", "api/**/*.py", "admin/*.py", "client/*.py", "dag/*.py", "experimental/*.py", "util/*.py",
-    "util/multiprocessing/*.py", "util/state/*.py", "compat/*.py", "checkpoints/api/*.py", "serialization/memory.py",
+    "*.py", "base/*.py", "api/**/*.py", "driver/*.py", "driver/local/*.py", "operations/admin/*.py", "dag/*.py",
+    "experimental/*.py", "util/*.py", "util/multiprocessing/*.py", "util/state/*.py", "compat/*.py",
+    "features/checkpoints/api/*.py", "base/serialization/memory.py",
 )
 for pattern in patterns:
     for path in root.glob(pattern):

@@ -23,12 +23,12 @@ FREEZERS = {
 }
 with FREEZERS["freezegun"]():
     import ftray
-    from ftray import system
+    from ftray.base import system
     from ftray.util import as_completed
     ftray.init(sys.argv[1])
 
 def check(name, pending):
-    from ftray.worker.core import get_core
+    from ftray.owner.shell.core import get_core
 
     with FREEZERS[name]():
         assert time.time() < 1e9 and system.wall_time() >= now_s

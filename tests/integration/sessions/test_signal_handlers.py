@@ -42,7 +42,7 @@ def test_a_handler_may_call_ftray_before_it_returns_or_raises() -> None:
 AT_EACH_LINE = """
 import dataclasses, signal, sys, threading, ftray
 from ftray.exceptions import SerializationError
-from ftray.worker.runtime.interrupts import RETRY_SIGNAL, DeferredHandler, deliver_signals
+from ftray.owner.shell.runtime.interrupts import RETRY_SIGNAL, DeferredHandler, deliver_signals
 ftray.init(num_cpus=1)
 signal.pthread_sigmask(signal.SIG_BLOCK, [RETRY_SIGNAL])  # It would take the trace function for a safe point.
 
@@ -56,7 +56,7 @@ def swallowing_lines(operation):
 
         def trace(frame, event, argument):
             line = frame.f_globals.get("__name__", ""), frame.f_lineno
-            is_pickling = line[0].startswith(("copyreg", "cloudpickle", "ftray.serialization.codec"))
+            is_pickling = line[0].startswith(("copyreg", "cloudpickle", "ftray.base.serialization.codec"))
             if event == "line" and is_pickling and line not in seen and not hit:
                 seen.add(line)
                 hit.append(line)

@@ -50,7 +50,7 @@ session = ftray.init(num_cpus=1)
 
 def facts():
     main = sys.modules["ftray.worker.main"]
-    return os.getpid(), os.getppid(), sys.modules["ftray.worker.core"].get_core() in main._prepared.values()
+    return os.getpid(), os.getppid(), sys.modules["ftray.owner.shell.core"].get_core() in main._prepared.values()
 
 worker, fork_server, prepared = ftray.get(ftray.remote(facts).remote(), timeout=50)
 pids = {"driver": os.getpid(), "node": session["pid"], "fork server": fork_server, "worker": worker}
@@ -129,10 +129,10 @@ def test_a_process_imports_only_its_listed_libraries(start: dict, process: str) 
 
 
 def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> None:
-    code = "import sys, ftray.api.startup.joining; print(*sys.modules)"
+    code = "import sys, ftray.driver.joining; print(*sys.modules)"
     last = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True).stdout.split()
     imports = [name for name in start["imports"]["driver"] if name.startswith("ftray")]
-    assert set(imports[imports.index("ftray.api.startup.joining") :]) <= set(last)
+    assert set(imports[imports.index("ftray.driver.joining") :]) <= set(last)
 
 
 def test_a_worker_inherits_its_core_and_all_of_our_modules(start: dict) -> None:

@@ -24,8 +24,8 @@ from support.processes import (
 
 import ftray
 from ftray import exceptions
-from ftray.tasks.dispatch import TaskDispatcher
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
+from ftray.owner.tasks.dispatch import TaskDispatcher
 
 SESSION = {"num_cpus": 2, "resources": {"slot": 1}, "_system_config": {"infeasible_timeout_ms": 60_000}}
 pytestmark = pytest.mark.usefixtures("session")

@@ -92,7 +92,7 @@ class TestDirectories:
 @pytest.mark.parametrize("is_imported_early", [False, True])
 def test_a_change_within_a_burst_is_seen_however_chdir_was_imported(is_imported_early: bool) -> None:
     code = f"""
-        from ftray.worker.runtime.current_directory import CurrentDirectory
+        from ftray.owner.shell.runtime.current_directory import CurrentDirectory
         if {is_imported_early}:
             from os import chdir
         directory = CurrentDirectory()

@@ -23,11 +23,11 @@ import ftray
 from ftray import exceptions
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import ask_raylet
+from ftray.base.wire.messages import RecallTasks
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
-from ftray.wire.messages import RecallTasks
+from ftray.owner.shell.core import get_core
 from ftray.worker.assembly import introspector
-from ftray.worker.core import get_core
 
 MB = 1 << 20
 SESSION = {

@@ -14,7 +14,7 @@ import dask.dataframe as dd
 import pandas as pd
 import pyarrow as pa
 
-from ftray.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, serialize
 from ftray.util.dask import ftray_dask_get, scheduler
 from ftray.util.dask.packed_rows import pack_groups, unpacked
 

@@ -148,7 +148,7 @@ def test_a_handler_that_is_deferred_while_a_reply_is_handled_runs_before_the_wai
             sent.append(True)
             sys.setprofile(None)
 
-    ftray.worker.runtime.interrupts._RETRY_S = 60
+    ftray.owner.shell.runtime.interrupts._RETRY_S = 60
     pool = Pool(1)
     sent = []
     try:

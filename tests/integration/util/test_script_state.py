@@ -8,7 +8,7 @@ import threading
 import numpy as np
 import pytest
 
-from ftray.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, serialize
 from ftray.util import FtrayExecutor
 from ftray.util.multiprocessing import Pool
 

@@ -10,7 +10,7 @@ import pytest
 from support.processes import ROOT
 
 import ftray
-from ftray.config import Config
+from ftray.base.config import Config
 
 pytestmark = pytest.mark.heavy
 

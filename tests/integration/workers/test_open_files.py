@@ -190,7 +190,7 @@ def test_the_globals_of_the_users_modules_are_released(is_held: bool, tmp_path: 
 
 def test_local_mode_closes_the_files_of_tasks_and_waits_for_no_node(tmp_path: Path) -> None:
     code = """
-    from ftray.api.startup import joining
+    from ftray.driver import joining
     joining.LAST_OUTPUT_TIMEOUT_S = None
     ftray.init(local_mode=True)
     task_path, actor_path, own_path = (os.path.join(os.environ["FOLDER"], name) for name in "tao")

@@ -19,8 +19,8 @@ import pytest
 from support.processes import freeze, is_running, run_driver, wait_until
 
 import ftray
+from ftray.base.preload.imports import was_preloaded
 from ftray.cluster_utils import Cluster
-from ftray.preload.imports import was_preloaded
 from ftray.raylet.workers.library_servers import HOLD_S
 from ftray.util.multiprocessing import Pool
 
@@ -169,7 +169,7 @@ def test_the_alias_changes_nothing():
         import ftray.compat
         ftray.compat.install()
         import ray
-        from ftray.preload.imports import was_preloaded
+        from ftray.base.preload.imports import was_preloaded
 
         @ray.remote
         def task():

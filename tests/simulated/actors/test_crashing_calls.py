@@ -11,7 +11,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, TaskCancelledError
 
 

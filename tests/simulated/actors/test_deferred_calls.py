@@ -11,7 +11,7 @@ from support.simulated.lineage import SIZE, SPOT, add_spot, attempt, finished, g
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, TaskCancelledError
 
 STEADY = {"resources": {"steady": 1}}

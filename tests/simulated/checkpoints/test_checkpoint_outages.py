@@ -19,10 +19,10 @@ from support.simulated.checkpoints import (
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.checkpoints import backlog, large_values, storage, url_storage
+from ftray.base import system
 from ftray.exceptions import CheckpointError
-from ftray.worker.core import get_core
+from ftray.features.checkpoints import backlog, large_values, storage, url_storage
+from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 

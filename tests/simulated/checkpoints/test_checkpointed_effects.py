@@ -11,7 +11,7 @@ from support.simulated.silent_heads import cancel_once_cut_off, cut_off_from_hea
 from support.simulation import simulated
 
 import ftray
-from ftray.admin.backup import back_up, restore
+from ftray.operations.admin.backup import back_up, restore
 
 pytestmark = pytest.mark.heavy
 

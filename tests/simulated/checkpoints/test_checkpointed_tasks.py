@@ -12,7 +12,7 @@ from support.simulated.checkpoints import FOLDER, LARGE, draw, head, note, ran, 
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import CheckpointError, TaskCancelledError
 
 pytestmark = pytest.mark.heavy
@@ -26,8 +26,8 @@ def damage(cluster):
 
 
 def delete(function):
-    from ftray.checkpoints.catalog import delete_checkpoints
-    from ftray.checkpoints.locations import open_storage
+    from ftray.features.checkpoints.catalog import delete_checkpoints
+    from ftray.features.checkpoints.locations import open_storage
 
     delete_checkpoints(open_storage(FOLDER), [function])
 

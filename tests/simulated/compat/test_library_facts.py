@@ -9,7 +9,7 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.compat.raylibs import cluster as cluster_facts
 from ftray.compat.raylibs import large_values
 from ftray.compat.raylibs.gcs_client import GcsClient
@@ -17,8 +17,8 @@ from ftray.compat.raylibs.process import ongoing_reconstructions
 from ftray.compat.raylibs.serve import streams
 from ftray.exceptions import ActorDiedError, UserCodeException
 from ftray.experimental import internal_kv
+from ftray.owner.shell.core import get_core
 from ftray.util import placement_group, remove_placement_group
-from ftray.worker.core import get_core
 from ftray.worker.execution.generators import yield_results
 
 SIZE = 200_000

@@ -11,10 +11,10 @@ import ftray
 from ftray import runtime_env
 from ftray.api import actor, remote_function
 from ftray.api.calls import options
-from ftray.api.startup import packaging
+from ftray.base.serialization import codec
 from ftray.compat.patches import pickling_errors, unsupported_fields, unsupported_options
+from ftray.driver import packaging
 from ftray.exceptions import RuntimeEnvSetupError, SerializationError
-from ftray.serialization import codec
 
 
 class Refusing:

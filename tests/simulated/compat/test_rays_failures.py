@@ -12,8 +12,8 @@ from support.simulation import simulated
 import ftray
 from ftray.compat.patches import failures
 from ftray.exceptions import TaskCancelledError, TaskError
+from ftray.owner.shell.submission import task_manager
 from ftray.util import state
-from ftray.worker.submission import task_manager
 
 LIMIT_S = 30.0
 

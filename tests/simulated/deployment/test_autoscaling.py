@@ -12,8 +12,6 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.admin import autoscaling
-from ftray.admin.history import incidents, read_history
 from ftray.api.cluster.admin_access import session_connection
 from ftray.api.entry import running_core
 from ftray.autoscaler.launches import Launches, Store
@@ -21,6 +19,8 @@ from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.sdk import request_resources
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import ActorUnschedulableError, FtrayError, TaskUnschedulableError
+from ftray.operations.admin import autoscaling
+from ftray.operations.admin.history import incidents, read_history
 from ftray.raylet.autoscaling.node_links import NodeLinks
 from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
 from ftray.sim.cluster.cloud import CloudFaults, SimCloud

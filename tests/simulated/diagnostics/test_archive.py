@@ -9,12 +9,12 @@ from support.simulated.history import connect
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.admin.logs import ClusterLogs, LogFile
-from ftray.admin.metrics import utilization
+from ftray.base import system
+from ftray.base.wire.metrics import SAMPLE_INTERVAL_S
+from ftray.base.wire.node_queries import FollowArchive
+from ftray.operations.admin.logs import ClusterLogs, LogFile
+from ftray.operations.admin.metrics import utilization
 from ftray.raylet.admin.archive import SILENCE_MS
-from ftray.wire.metrics import SAMPLE_INTERVAL_S
-from ftray.wire.node_queries import FollowArchive
 
 
 @ftray.remote(num_cpus=1)

@@ -10,13 +10,13 @@ from support.simulation import id_of, simulated
 
 import ftray
 from ftray import exceptions as errors
-from ftray import system
-from ftray.admin import actions
-from ftray.admin.state import ClusterState
 from ftray.api.cluster.admin_access import session_connection
+from ftray.base import system
+from ftray.operations.admin import actions
+from ftray.operations.admin.state import ClusterState
+from ftray.owner.shell.core import get_core
 from ftray.util import state
 from ftray.util.state.exception import RayStateApiException
-from ftray.worker.core import get_core
 
 LIMIT_S = 30.0
 THERE = {"resources": {"there": 1}, "num_cpus": 0}

@@ -11,10 +11,10 @@ from support.simulated.history import connect, outcomes, settled
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.admin.history import failed_tasks, job_outcomes
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, ObjectLostError, WorkerCrashedError
-from ftray.history import storage
+from ftray.gcs.history import storage
+from ftray.operations.admin.history import failed_tasks, job_outcomes
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
 

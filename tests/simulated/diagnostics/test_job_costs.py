@@ -10,16 +10,16 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.jobs import JobTable
-from ftray.admin.state import ClusterState
-from ftray.api.startup.job_outcome import log_cost
-from ftray.history.costs import describe_cost
+from ftray.base import system
+from ftray.driver.job_outcome import log_cost
+from ftray.gcs.history.costs import describe_cost
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.jobs import JobTable
+from ftray.operations.admin.state import ClusterState
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -9,10 +9,10 @@ from support.processes import wait_until
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.metrics import SAMPLE_INTERVAL_S
+from ftray.owner.shell.runtime.metrics import PERIOD_MS
 from ftray.util.metrics import Counter
-from ftray.wire.metrics import SAMPLE_INTERVAL_S
-from ftray.worker.runtime.metrics import PERIOD_MS
 
 CALLS = Counter("calls")
 

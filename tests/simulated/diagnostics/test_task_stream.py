@@ -10,9 +10,9 @@ from support.simulated.history import connect
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.admin.state import ClusterState
-from ftray.admin.task_stream import read_attempts, read_stream
+from ftray.base import system
+from ftray.operations.admin.state import ClusterState
+from ftray.operations.admin.task_stream import read_attempts, read_stream
 
 
 def attempts(cluster, ref):

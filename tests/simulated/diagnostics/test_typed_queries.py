@@ -8,15 +8,15 @@ from support.simulation import simulated
 
 import ftray
 from ftray.api.context import ask_node, ask_raylet
+from ftray.base.wire import node_queries, process_queries
+from ftray.base.wire.queries import TypedQuery
 from ftray.exceptions import FtrayError
+from ftray.operations.waits.facts import FactsWanted, ProcessFactsWanted
+from ftray.operations.waits.notices import Notice, Spilled
+from ftray.owner.shell.core import get_core
 from ftray.raylet.admin.driver_notices import Delivery
 from ftray.raylet.admin.spill_hints import SpilledForOwner
-from ftray.waits.facts import FactsWanted, ProcessFactsWanted
-from ftray.waits.notices import Notice, Spilled
-from ftray.wire import node_queries, process_queries
-from ftray.wire.queries import TypedQuery
 from ftray.worker.assembly import introspector
-from ftray.worker.core import get_core
 
 
 def declared_in(module):

@@ -26,11 +26,11 @@ from support.simulated.durable_actors import (
 from support.simulation import QUICK_DEATHS, id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, SerializationError, TaskCancelledError, WorkerCrashedError
+from ftray.owner.shell.core import get_core
 from ftray.util.queue import Empty, Full, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

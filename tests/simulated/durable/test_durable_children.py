@@ -12,12 +12,12 @@ from support.simulated.durable_actors import SPOT, add_spot, die, get, inject, p
 from support.simulation import simulated
 
 import ftray
-from ftray.admin.backup import back_up, restore
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.gcs.state.tables import ActorState
+from ftray.operations.admin.backup import back_up, restore
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -13,12 +13,12 @@ from support.simulated.durable_actors import LARGE, LOGS, SPOT, add_spot, get, i
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray.admin.backup import back_up, restore
-from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.exceptions import SerializationError
+from ftray.operations.admin.backup import back_up, restore
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.util import DurableDict
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -13,7 +13,7 @@ from support.simulated.durable_actors import LARGE, assert_logs_empty, die, get,
 from support.simulation import simulated
 
 import ftray
-from ftray.durable.log.outgoing_calls import CANDIDATES_MAX
+from ftray.features.durable.log.outgoing_calls import CANDIDATES_MAX
 
 pytestmark = pytest.mark.heavy
 

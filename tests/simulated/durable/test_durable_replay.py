@@ -10,8 +10,8 @@ from support.simulation import simulated
 
 import ftray
 from ftray.experimental import internal_kv
+from ftray.owner.shell.core import get_core
 from ftray.util.metrics import Counter
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -13,9 +13,9 @@ from support.simulated.durable_actors import Account, accounts, die, get, place_
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.durable.actor import mode, outbox, resends, restoring
+from ftray.base import system
 from ftray.exceptions import ActorUnavailableError
+from ftray.features.durable.actor import mode, outbox, resends, restoring
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.heavy

@@ -12,7 +12,7 @@ from support.simulated.committed_state import LIMIT_S, Checked, cycle_power, fil
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy

@@ -24,12 +24,12 @@ from support.simulated.durable_actors import (
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray import system
 from ftray.api.cluster.restarts import Restart, record_restart
-from ftray.api.startup import joining
+from ftray.base import system
+from ftray.driver import joining
 from ftray.exceptions import IdempotencyKeyError
+from ftray.owner.shell.core import get_core
 from ftray.util.queue import Queue
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

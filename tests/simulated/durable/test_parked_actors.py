@@ -15,14 +15,7 @@ from support.simulated.committed_state import cycle_power, files_of, power_off
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.admin.actor_states import read_actor_state
-from ftray.admin.backup import back_up, read_state, restore
-from ftray.admin.backup_file import read_backup
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.restore_plan import plan_restore
-from ftray.admin.state import ClusterState
-from ftray.durable.replication import file_format
+from ftray.base import system
 from ftray.exceptions import (
     ActorDiedError,
     ActorParkedError,
@@ -31,6 +24,13 @@ from ftray.exceptions import (
     RuntimeEnvSetupError,
     SerializationError,
 )
+from ftray.features.durable.replication import file_format
+from ftray.operations.admin.actor_states import read_actor_state
+from ftray.operations.admin.backup import back_up, read_state, restore
+from ftray.operations.admin.backup_file import read_backup
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.restore_plan import plan_restore
+from ftray.operations.admin.state import ClusterState
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.actor_export import ActorExport

@@ -2,7 +2,7 @@
 
 Stored functions, classes, states and checkpoints are pickles, which name what they need by module and qualified name.
 The keys of checkpoints contain the names of the functions that a task uses. If a listed definition must move, give it
-its old name with `ftray/serialization/pickled_names.py`. Never remove a line from the list.
+its old name with `ftray/base/pickled_names.py`. Never remove a line from the list.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from support.processes import ROOT
 from support.simulation import simulated
 
 import ftray
-from ftray.checkpoints.stubs import LOADER
-from ftray.durable.pickling.actor_state import StateCodec
-from ftray.serialization.pickled_names import MOVED_DEFINITIONS, PICKLED_AS
+from ftray.base.pickled_names import PICKLED_AS
+from ftray.features.checkpoints.stubs import LOADER
+from ftray.features.durable.pickling.actor_state import StateCodec
 from ftray.util.placement_group import placement_group
 from ftray.util.queue import Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
@@ -33,7 +33,6 @@ LISTED = set((ROOT / "tests" / "support" / "released" / "pickled_names.txt").rea
 RECORDER = runpy.run_path(str(ROOT / ".ci" / "released_api.py"))
 LOAD_ALL = """
 import pickle, sys
-import ftray.worker
 
 for line in sys.stdin.read().split():
     module, name = line.split(":")
@@ -72,22 +71,30 @@ def test_the_definitions_with_a_stable_name_are_listed(module):
     assert {f"{PICKLED_AS[module]}:{name}" for name in names} - LISTED == set()
 
 
-def test_the_former_names_of_modules_serve_all_their_listed_definitions():
-    former = tuple(f"{name}:" for module, name in PICKLED_AS.items() if name != module)
-    assert set(MOVED_DEFINITIONS) == {line.partition(":")[2] for line in LISTED if line.startswith(former)}
+@pytest.mark.parametrize("name", ["config", "history", "history.events", "jobs", "worker.objects.refs"])
+def test_a_module_of_a_release_loads_if_a_function_only_mentions_its_name(name):
+    """cloudpickle stores `ftray.history` with a method that uses `ftray.get` and `self.history`."""
+    code = f"import pickle; pickle.loads(b'ccloudpickle.cloudpickle\\nsubimport\\n(Vftray.{name}\\ntR.')"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_program_cannot_import_a_module_that_does_not_exist():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("ftray.no_such_module")
 
 
 PICKLE_A_COMPILED_FUNCTION = """
 import sys, types
 from ftray.compat.raylibs.placeholders import _Placeholder
-from ftray.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, serialize
 
 sys.modules["dask"] = None  # It is not installed.
 _Placeholder("refused").exec_module(sys.modules.setdefault("ray.data", types.ModuleType("ray.data")))
 library = sys.modules["library"] = types.ModuleType("library")
 library.compiled = type("Compiled", (), {"__module__": None, "__reduce__": lambda self: "compiled"})()
 assert deserialize(serialize(library.compiled).to_bytes()) is library.compiled
-assert "ftray.checkpoints.api.functions" not in sys.modules
+assert "ftray.features.checkpoints.api.functions" not in sys.modules
 """
 
 

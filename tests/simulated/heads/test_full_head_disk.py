@@ -11,7 +11,7 @@ import pytest
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, GcsUnavailableError
 from ftray.gcs.client import RETRIES_MAX, RETRY_MS
 from ftray.sim.cluster.scenario import Fault

@@ -13,7 +13,7 @@ from support.simulation import simulated
 import ftray
 from ftray.exceptions import FtrayError
 from ftray.experimental import internal_kv
-from ftray.session.spec import NodeSpec
+from ftray.raylet.session.spec import NodeSpec
 from ftray.sim.cluster import nodes
 from ftray.sim.cluster.nodes import MEMORY_BYTES, PORT, TOKEN, Host
 

@@ -10,11 +10,11 @@ from support.processes import wait_until
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.messages import CancelTask, ResolveObjects
 from ftray.exceptions import AttemptsDifferError
+from ftray.owner.shell.core import get_core
 from ftray.util.state import list_cluster_events
-from ftray.wire.messages import CancelTask, ResolveObjects
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

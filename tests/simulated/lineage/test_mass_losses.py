@@ -11,10 +11,10 @@ from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import FaultSummary, Program, Shape, judge_progress
 from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Actor, Call, Open, Pause, Read, Wait, Where
+from ftray.owner.shell.runtime.user_calls import UserCall
+from ftray.owner.tasks.progress_values import Values
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
-from ftray.tasks.progress_values import Values
-from ftray.worker.runtime.user_calls import UserCall
 
 pytestmark = pytest.mark.heavy
 

@@ -16,8 +16,8 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.context import ask_raylet
 from ftray.chaos.faults import Fault
-from ftray.worker.core import get_core
-from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 
 pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 

@@ -12,7 +12,9 @@ from support.simulated.checkpoints import warnings_logged
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.domains import ENDS_LABEL, MARKET_LABEL
+from ftray.base.wire.placement import SCALE_DOWN
 from ftray.exceptions import (
     ActorDiedError,
     CopiesUnavailableError,
@@ -20,10 +22,8 @@ from ftray.exceptions import (
     ProgressError,
     SerializationError,
 )
-from ftray.succession.logic.lineage_transfer import unpack
-from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL
-from ftray.wire.placement import SCALE_DOWN
-from ftray.worker.core import get_core
+from ftray.features.succession.logic.lineage_transfer import unpack
+from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -9,10 +9,10 @@ import pytest
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.owner.shell.runtime import context
 from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.worker.runtime import context
 
 pytestmark = pytest.mark.heavy
 

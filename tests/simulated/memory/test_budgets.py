@@ -11,12 +11,12 @@ from support.simulated.committed_state import cycle_power, files_of
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.durable.replication.copies import Copy
+from ftray.base import system
 from ftray.exceptions import CopiesUnavailableError
-from ftray.memory.logic.victims import Usage
+from ftray.features.durable.replication.copies import Copy
 from ftray.raylet import node
-from ftray.scheduling import budgets
+from ftray.raylet.memory.logic.victims import Usage
+from ftray.raylet.scheduling import budgets
 from ftray.sim.kernel.disk import SimFiles
 
 pytestmark = pytest.mark.heavy

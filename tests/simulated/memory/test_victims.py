@@ -10,9 +10,9 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 from ftray.sim.kernel.scheduler import running
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

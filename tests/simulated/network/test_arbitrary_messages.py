@@ -25,25 +25,25 @@ from msgspec import inspect
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.api.startup import joining
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.wire import handshake as h
+from ftray.base.wire import messages as m
+from ftray.base.wire import metrics, task_reports
+from ftray.base.wire.node_messages import FromRemoteClient, NodeHello, ToRemoteClient
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.resolver import NAMES
+from ftray.base.wire.state_replica_messages import StateReplicaMessage
 from ftray.chaos.programs import Shape
-from ftray.config import Config
+from ftray.driver import joining
 from ftray.gcs.state import commands
+from ftray.owner.shell.core import get_core
 from ftray.raylet.admin import profiles
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
 from ftray.sim.cluster.nodes import PORT, TOKEN
 from ftray.sim.cluster.runner import World
 from ftray.sim.cluster.scenario import Layout
 from ftray.util.placement_group import placement_group
-from ftray.wire import handshake as h
-from ftray.wire import messages as m
-from ftray.wire import metrics, task_reports
-from ftray.wire.node_messages import FromRemoteClient, NodeHello, ToRemoteClient
-from ftray.wire.reactor import Reactor
-from ftray.wire.resolver import NAMES
-from ftray.wire.state_replica_messages import StateReplicaMessage
-from ftray.worker.core import get_core
 
 STEPS = 700
 CPU_MAX_S = 1.5

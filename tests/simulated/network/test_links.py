@@ -37,7 +37,7 @@ class Resident:
     def call_and_die(self, other):
         self.result = other.large.remote(2.0)
         time.sleep(0.2)
-        ftray.system.exit_now(1)
+        ftray.base.system.exit_now(1)
 
 
 def on(host):

@@ -8,9 +8,9 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.wire.messages import ClientQuery
-from ftray.wire.peer_messages import PeerQuery
-from ftray.worker.core import get_core
+from ftray.base.wire.messages import ClientQuery
+from ftray.base.wire.peer_messages import PeerQuery
+from ftray.owner.shell.core import get_core
 
 
 class Echo(PeerQuery):

@@ -12,15 +12,15 @@ from support.simulated.committed_state import LIMIT_S, Checked, Counter
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray.admin.backup import back_up
-from ftray.admin.backup_file import read_backup
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.rotation import NodesMissingError, Rotation, read_tokens
+from ftray.base.wire.tokens import Phase
+from ftray.base.wire.tool_client import ToolClient
 from ftray.exceptions import AuthenticationError, FtrayError
 from ftray.gcs.state.namespaces import TOKEN_STEPS
+from ftray.operations.admin.backup import back_up
+from ftray.operations.admin.backup_file import read_backup
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.rotation import NodesMissingError, Rotation, read_tokens
 from ftray.sim.cluster.nodes import PORT, TOKEN
-from ftray.wire.tokens import Phase
-from ftray.wire.tool_client import ToolClient
 
 pytestmark = pytest.mark.heavy
 

@@ -8,10 +8,10 @@ import pytest
 from support.simulation import simulated
 
 import ftray
+from ftray.base.wire.internal_errors import EXIT_STATUS
 from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.sim.cluster.runner import CRASH, simulate
-from ftray.wire.internal_errors import EXIT_STATUS
 
 
 def bug(*arguments):

@@ -11,9 +11,9 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import LocalRayletDiedError
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.scenario import Fault
 from ftray.util import prefetch
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -12,11 +12,11 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import ActorDiedError
+from ftray.owner.shell.core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.worker.core import get_core
 
 LIMIT_S = 30.0
 LARGE = 20_000

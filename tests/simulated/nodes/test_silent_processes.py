@@ -12,9 +12,9 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
 from ftray.api.context import ask_raylet
-from ftray.worker.core import get_core
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 
 SILENCE_MS = 100
 TIMEOUT_S = 20.0

@@ -10,8 +10,8 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.worker.core import get_core
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 
 STORED = 200_000
 MIB = 1 << 20

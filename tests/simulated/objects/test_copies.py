@@ -10,11 +10,11 @@ from support.simulated.copies import LIMIT_S, PLACES, THERE, copy_hosts, expect_
 from support.simulation import id_of, simulated
 
 import ftray
+from ftray.base.wire.placement import DRIVER_NODE_LABEL
 from ftray.exceptions import CopiesUnavailableError
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.util.state import list_objects
-from ftray.wire.placement import DRIVER_NODE_LABEL
 
 pytestmark = pytest.mark.heavy
 

@@ -8,7 +8,7 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import OutOfDiskError
 
 MIB = 1 << 20

@@ -8,9 +8,9 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 from ftray.raylet.objects.store_service import StoreService
-from ftray.worker.core import get_core
 
 LARGE = 150_000
 

@@ -11,8 +11,8 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.worker.core import get_core
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 
 COUNT = 200_000
 SEEN = {}

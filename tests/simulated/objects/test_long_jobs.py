@@ -10,12 +10,12 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.compat.patches.arguments import accept_large_functions
 from ftray.exceptions import ObjectReconstructionFailedLineageEvictedError
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
+from ftray.owner.shell.rpc import code_parts, function_table
 from ftray.worker.execution import functions
-from ftray.worker.rpc import code_parts, function_table
 
 pytestmark = pytest.mark.heavy
 
@@ -148,7 +148,7 @@ def test_a_class_stays_for_its_actors(cluster):
 
 @simulated(settings={"idle_worker_kill_ms": 1_000})
 def test_a_large_idle_owner_is_replaced_unless_its_globals_hold_references(cluster):
-    from ftray.memory.node import idle_owners
+    from ftray.raylet.memory.node import idle_owners
 
     idle_owners.LARGE_BYTES = 0
 

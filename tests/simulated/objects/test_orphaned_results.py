@@ -11,7 +11,7 @@ from support.simulated.copies import has_primary
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError, OutOfDiskError, WorkerCrashedError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

@@ -10,10 +10,10 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
+from ftray.base.serialization.codec import deserialize
+from ftray.base.serialization.pointers import is_pointer
 from ftray.exceptions import FtrayError, ObjectLostError, ObjectReconstructionFailedMaxAttemptsExceededError
-from ftray.serialization.codec import deserialize
-from ftray.serialization.pointers import is_pointer
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -8,9 +8,9 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import FtrayError, GetTimeoutError
-from ftray.worker.runtime import waiting
+from ftray.owner.shell.runtime import waiting
 
 pytestmark = pytest.mark.heavy
 THREADS = 16

@@ -12,8 +12,8 @@ from support.processes import wait_until
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.scheduling.device_holders import STAGE_MS
+from ftray.base import system
+from ftray.raylet.scheduling.device_holders import STAGE_MS
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 

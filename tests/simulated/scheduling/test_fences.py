@@ -11,11 +11,11 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import TaskCancelledError, WorkerCrashedError
+from ftray.owner.shell.core import get_core
 from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -24,7 +24,7 @@ import ftray
 from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, BundleState, GroupState, Strategy
-from ftray.scheduling.bundles import NodeBundles
+from ftray.raylet.scheduling.bundles import NodeBundles
 from ftray.sim.cluster.runner import LIVENESS, SAFETY, simulate
 from ftray.sim.cluster.scenario import Fault, Layout
 from ftray.sim.kernel.scheduler import running

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.memory import heap_estimates
+from ftray.owner.shell.submission import resubmission
+from ftray.owner.shell.submission.fences import Fences
+from ftray.owner.tasks import heap_estimates
+from ftray.owner.tasks.order import TaskOrder
+from ftray.owner.tasks.pipelines import Consumer, Consumers
+from ftray.owner.tasks.policy import OwnerPolicy
+from ftray.owner.tasks.stored_results import StoredResults
 from ftray.raylet.leasing.fences import LeaseFences
-from ftray.scheduling.admission import BlockedWorkerLimit
-from ftray.scheduling.leases import LeaseScheduler
-from ftray.scheduling.reservations import Reservations
+from ftray.raylet.scheduling.admission import BlockedWorkerLimit
+from ftray.raylet.scheduling.leases import LeaseScheduler
+from ftray.raylet.scheduling.reservations import Reservations
 from ftray.sim.scheduling.search import EFFICIENCY, SchedulingSearch
-from ftray.tasks.order import TaskOrder
-from ftray.tasks.pipelines import Consumer, Consumers
-from ftray.tasks.policy import OwnerPolicy
-from ftray.tasks.stored_results import StoredResults
-from ftray.worker.submission import resubmission
-from ftray.worker.submission.fences import Fences
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
+from ftray.base.config import Config
 from ftray.cli.sim_scheduling import scheduling
-from ftray.config import Config
 from ftray.sim.scheduling.kinds import KINDS, draw_program
 from ftray.sim.scheduling.runner import DELAY_SETTINGS, run_program
 from ftray.sim.scheduling.search import SchedulingSearch

@@ -10,8 +10,8 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import MEMORY_BYTES
-from ftray.worker.core import get_core
 
 MB = 1 << 20
 

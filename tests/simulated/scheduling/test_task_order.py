@@ -11,8 +11,8 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError
-from ftray.tasks.states import THROTTLED
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
+from ftray.owner.tasks.states import THROTTLED
 
 pytestmark = pytest.mark.heavy
 

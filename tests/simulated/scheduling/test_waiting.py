@@ -8,12 +8,12 @@ import pytest
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits
 from ftray.exceptions import FtrayError, GetTimeoutError
+from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.util import ActorPool
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.wire.wait_messages import CheckForDeadlock, ExplainWaits
-from ftray.worker.rpc.raylet_client import RayletClient
 
 pytestmark = pytest.mark.heavy
 

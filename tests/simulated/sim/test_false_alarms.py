@@ -12,10 +12,10 @@ import ftray
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Probe, Program, Shape, run_program
 from ftray.chaos.programs.steps import Actor, Arg, Call, Pause, Read, Wait, Where
+from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
 from ftray.sim.cluster import invariants
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Layout, Scenario
-from ftray.succession.worker.ownership_transfer import OwnershipTransfer
 
 pytestmark = pytest.mark.heavy
 

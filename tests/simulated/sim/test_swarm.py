@@ -7,6 +7,9 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
+from ftray.base.config import config_from
+from ftray.base.user_input.files import Document
+from ftray.base.wire.durable_calls import with_key
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape, library, render
 from ftray.chaos.programs.steps import (
@@ -25,19 +28,16 @@ from ftray.chaos.programs.steps import (
     Survey,
     Where,
 )
-from ftray.config import config_from
-from ftray.durable.log.similarity import Similarity
-from ftray.memory.node import monitor as memory_monitor
+from ftray.features.durable.log.similarity import Similarity
+from ftray.owner.shell.core import get_core
+from ftray.raylet.memory.node import monitor as memory_monitor
 from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.aims import Aims
 from ftray.sim.cluster.fault_drawing import GROUPS
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
 from ftray.sim.cluster.settings import EXTREMES
-from ftray.user_input.files import Document
 from ftray.util.queue_channel import _ActorEnd
-from ftray.wire.durable_calls import with_key
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 
@@ -264,7 +264,7 @@ def test_a_seeded_shuffle_fails_if_digests_cover_the_pickles_of_classes(monkeypa
     steps = [Shuffle(1, padding=110_000, dealer="returns", seeded=True, reads=True)]
     faulted = scenario(steps, Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0), pause_ms=50.0)
     passed(faulted)
-    monkeypatch.setattr("ftray.serialization.by_value.named", lambda parts, thing: parts)
+    monkeypatch.setattr("ftray.base.serialization.by_value.named", lambda parts, thing: parts)
     assert "AttemptsDifferError" in run_scenario(faulted).message
 
 
@@ -272,7 +272,7 @@ def test_a_driver_that_reads_the_pieces_hangs_if_a_refusal_frees_their_container
     steps = [Shuffle(1, count=8, padding=60_000, stages=0, reads=True)]
     faulted = scenario(steps, Fault(FaultKind.KILL_NODE, "pause", 1, duration_ms=100.0), pause_ms=50.0)
     passed(faulted)
-    monkeypatch.setattr("ftray.lineage.rollback.Rollback.prepare_withdrawal", lambda *_: None)
+    monkeypatch.setattr("ftray.owner.lineage.rollback.Rollback.prepare_withdrawal", lambda *_: None)
     assert run_scenario(faulted).kind == "liveness"
 
 
@@ -283,7 +283,7 @@ def test_a_restarted_driver_repeats_a_billing(monkeypatch, kind):
 
     restarted = scenario([Billing(1, count=6)], Fault(kind, "run", 1, 15.0, duration_ms=100.0), driver_on_head=False)
     assert times_ms(passed(restarted), "the driver is restarted")
-    monkeypatch.setattr("ftray.worker.submission.actor_submitter.with_key", key_of_this_job)
+    monkeypatch.setattr("ftray.owner.shell.submission.actor_submitter.with_key", key_of_this_job)
     assert "has delivered [0, 0" in run_scenario(restarted).message
 
 
@@ -292,7 +292,7 @@ def test_checkpointed_charges_are_skipped_only_for_the_same_till(monkeypatch):
     restarted = replace(scenario([], Fault(FaultKind.KILL_DRIVER, "pause", 1, 100.0), pause_ms=150.0), program=program)
     report = passed(restarted)
     assert times_ms(report, "the driver is restarted") < times_ms(report, "reused 3 of 3")
-    monkeypatch.setattr("ftray.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
+    monkeypatch.setattr("ftray.features.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
     assert "has delivered [0, 0], not [0, 1]" in run_scenario(restarted).message
 
 

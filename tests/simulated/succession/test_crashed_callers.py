@@ -14,7 +14,7 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import ActorUnavailableError, OwnerDiedError
-from ftray.worker.core import get_core
+from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 
@@ -127,7 +127,7 @@ class SlowToRestart:
 
 @simulated(settings={"infeasible_timeout_ms": 60_000})
 def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_call_runs(cluster, monkeypatch):
-    monkeypatch.setattr("ftray.durable.actor.resends.RESEND_WAIT_MS", 8_000.0)
+    monkeypatch.setattr("ftray.features.durable.actor.resends.RESEND_WAIT_MS", 8_000.0)
     remote = ftray.remote(durable=True)(SlowToRestart)
     caller = remote.remote()
     callee = remote.options(resources={"late": 1}).remote()
@@ -159,7 +159,7 @@ def lose_the_callers_node(cluster):
 
 @simulated(settings={"infeasible_timeout_ms": 120_000})
 def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_caller_restarts(cluster, monkeypatch):
-    monkeypatch.setattr("ftray.durable.actor.resends.RESEND_WAIT_MS", 8_000.0)
+    monkeypatch.setattr("ftray.features.durable.actor.resends.RESEND_WAIT_MS", 8_000.0)
     _caller, ref = lose_the_callers_node(cluster)
     assert ftray.wait([ref], timeout=30) == ([], [ref])
     cluster.add_node(1, resources={"caller": 1})

@@ -26,16 +26,16 @@ from support.simulated.owners import (
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
-from ftray.api.startup import joining
+from ftray.base import system
+from ftray.base.wire.process_endpoints import worker_socket
+from ftray.driver import joining
 from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
+from ftray.features.succession.worker.escapes import EXIT_WAIT_S
 from ftray.gcs.state.commands import KillActor
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
-from ftray.succession.worker.escapes import EXIT_WAIT_S
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from ftray.wire.process_endpoints import worker_socket
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -8,7 +8,7 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray.worker.objects.copies import SPARE_WAIT_MS
+from ftray.owner.shell.objects.copies import SPARE_WAIT_MS
 
 LARGE = 200_000
 TIMEOUT_S = 60.0

@@ -25,7 +25,7 @@ from support.simulated.owners import (
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import (
     ObjectReconstructionFailedError,
     ObjectReconstructionFailedMaxAttemptsExceededError,

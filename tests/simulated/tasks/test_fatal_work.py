@@ -9,8 +9,8 @@ import pytest
 from support.simulation import id_of, simulated
 
 import ftray
+from ftray.base.wire.domains import MARKET_LABEL, SPOT
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, WorkerCrashedError
-from ftray.wire.domains import MARKET_LABEL, SPOT
 
 pytestmark = pytest.mark.heavy
 

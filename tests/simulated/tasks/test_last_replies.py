@@ -9,10 +9,10 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError
+from ftray.owner.shell.core import get_core
 from ftray.sim.kernel.scheduler import hold_gil
-from ftray.worker.core import get_core
 
 SILENCE_S = 25.0
 TIMEOUT_S = 120.0

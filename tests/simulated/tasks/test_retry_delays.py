@@ -12,12 +12,12 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.task_messages import TaskOptions
 from ftray.exceptions import ActorDiedError, GetTimeoutError, PendingCallsLimitExceeded, TaskCancelledError
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.tasks.retries import next_delay_s
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from ftray.owner.tasks.retries import next_delay_s
 from ftray.util.state import list_tasks
-from ftray.wire.task_messages import TaskOptions
 
 DELAYED = {"retry_exceptions": True, "retry_delay_s": 4}
 

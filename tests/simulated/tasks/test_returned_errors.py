@@ -9,10 +9,10 @@ import pytest
 from support.simulation import simulated
 
 import ftray
+from ftray.base.wire.user_signals import run_handler
 from ftray.exceptions import FtrayError, GetTimeoutError, ObjectLostError, SerializationError, TaskCancelledError
+from ftray.owner.shell.core import get_core
 from ftray.util import as_completed, map_unordered
-from ftray.wire.user_signals import run_handler
-from ftray.worker.core import get_core
 
 LARGE = bytes(200_000)
 

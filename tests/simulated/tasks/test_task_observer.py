@@ -7,8 +7,8 @@ import pytest
 import ftray
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.programs import Shape
+from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.sim.cluster.runner import simulate
-from ftray.worker.runtime.observer import TaskObserver
 
 
 class Log(TaskObserver):

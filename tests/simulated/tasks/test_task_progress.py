@@ -11,8 +11,8 @@ from support.simulated.checkpoints import warnings_logged
 from support.simulation import simulated
 
 import ftray
-from ftray import system
-from ftray.worker.submission.progress_space import Segment
+from ftray.base import system
+from ftray.owner.shell.submission.progress_space import Segment
 
 MIB = 1 << 20
 SMALL_HEAD = {"store_bytes": MIB, "settings": {"spill_bytes_max": 2 * MIB}}

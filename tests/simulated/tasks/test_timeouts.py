@@ -10,9 +10,9 @@ from support.simulated.history import outcomes, settled
 from support.simulation import id_of, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import TaskTimeoutError
-from ftray.tasks.deadlines import PICKUP_MS
+from ftray.owner.tasks.deadlines import PICKUP_MS
 from ftray.util.state import list_tasks
 
 THERE = {"resources": {"place": 1}, "num_cpus": 0}

@@ -12,10 +12,10 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import FtrayError, OwnerDiedError
+from ftray.owner.shell.core import get_core
 from ftray.util.placement_group import placement_group, remove_placement_group
-from ftray.worker.core import get_core
 
 
 @ftray.remote

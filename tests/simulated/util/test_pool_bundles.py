@@ -10,7 +10,7 @@ import pytest
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError
 from ftray.util.multiprocessing import Pool
 

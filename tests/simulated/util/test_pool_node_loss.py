@@ -9,7 +9,7 @@ import pytest
 from support.aimed_faults import isolation_of
 from support.simulation import QUICK_DEATHS, simulated
 
-from ftray import system
+from ftray.base import system
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import Program, Shape
 from ftray.chaos.programs.steps import Survey

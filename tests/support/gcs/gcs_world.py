@@ -12,15 +12,15 @@ from zlib import crc32
 import pytest
 from support.wire_hosts import CLUSTER, Clock, RawPeer, install_clock, make_reactor, settle
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.frames import FrameDecoder, encode_frame
+from ftray.base.wire.handshake import ROLE_GCS
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.replica import SingleReplica
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Result
-from ftray.wire import messages as m
-from ftray.wire.frames import FrameDecoder, encode_frame
-from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.reactor import Reactor
 
 NODE = b"n" * 16
 WORKER = b"w" * 16

@@ -7,12 +7,12 @@ from typing import Any
 from support.gcs.gcs_states import JOB, N1, N2, N3, ident
 from support.gcs.group_checks import actor_manager
 
+from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import GroupRecord, Result
-from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
 G = ident("g")
 H = ident("h")

@@ -10,11 +10,11 @@ from typing import Any
 from support.gcs.gcs_world import Events
 from support.wire_hosts import Clock, make_reactor, settle
 
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Result
-from ftray.wire.reactor import Reactor
 
 STEP_MS = 5.0
 LIMIT_MS = 5_000.0

@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from itertools import count
 
+from ftray.base.ids import PUT_INDEX, object_id_of, return_id, return_ids
+from ftray.base.wire.messages import STREAMING
 from ftray.exceptions import WorkerCrashedError
-from ftray.ids import PUT_INDEX, object_id_of, return_id, return_ids
-from ftray.lineage import effects
-from ftray.lineage.reconstruction import Reconstruction
-from ftray.lineage.rerun_results import RerunResults
-from ftray.lineage.table import Yielded
-from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
-from ftray.ownership.reference_types import ReviewLineage
-from ftray.ownership.references import ReferenceTable
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.wire.messages import STREAMING
+from ftray.owner.lineage import effects
+from ftray.owner.lineage.reconstruction import Reconstruction
+from ftray.owner.lineage.rerun_results import RerunResults
+from ftray.owner.lineage.table import Yielded
+from ftray.owner.references.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
+from ftray.owner.references.table import ReferenceTable
+from ftray.owner.references.types import ReviewLineage
+from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 HOME = b"home"
 """The owner's node, which never fails."""

@@ -23,8 +23,9 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ftray.ownership.outbox import Outbox
-from ftray.ownership.references import (
+from ftray.features.succession.logic.snapshot import export_references, import_references, release_own_references
+from ftray.owner.references.outbox import Outbox
+from ftray.owner.references.table import (
     REGISTERED,
     AckReturns,
     AddBorrower,
@@ -35,7 +36,6 @@ from ftray.ownership.references import (
     RemoveBorrower,
     TaskMayReply,
 )
-from ftray.succession.logic.snapshot import export_references, import_references, release_own_references
 
 Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")

@@ -23,25 +23,30 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftray.base.ids import PUT_INDEX
+from ftray.base.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
+from ftray.base.wire.node_messages import ClientDied, SuccessorStarted
+from ftray.base.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
+from ftray.features.succession.logic import effects as e
+from ftray.features.succession.logic.escape_log import ObjectRecord, read_records
+from ftray.features.succession.logic.generations import after_takeover
+from ftray.features.succession.logic.node import NodeSuccession
+from ftray.features.succession.logic.owners import STARTS_MAX, Start
+from ftray.features.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
+from ftray.features.succession.logic.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
+from ftray.features.succession.logic.records import life_key
+from ftray.features.succession.logic.replication import LATE, NONE
+from ftray.features.succession.logic.snapshot import (
+    OwnerSnapshot,
+    export_references,
+    release_own_references,
+    restore_objects,
+)
+from ftray.features.succession.logic.takeover import KEEP_MS, Claim
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
-from ftray.ids import PUT_INDEX
-from ftray.ownership.objects import INLINE, ObjectTable
-from ftray.ownership.references import ReferenceTable
-from ftray.succession.logic import effects as e
-from ftray.succession.logic.escape_log import ObjectRecord, read_records
-from ftray.succession.logic.generations import after_takeover
-from ftray.succession.logic.node import NodeSuccession
-from ftray.succession.logic.owners import STARTS_MAX, Start
-from ftray.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
-from ftray.succession.logic.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
-from ftray.succession.logic.records import life_key
-from ftray.succession.logic.replication import LATE, NONE
-from ftray.succession.logic.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
-from ftray.succession.logic.takeover import KEEP_MS, Claim
-from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
-from ftray.wire.node_messages import ClientDied, SuccessorStarted
-from ftray.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
+from ftray.owner.references.objects import INLINE, ObjectTable
+from ftray.owner.references.table import ReferenceTable
 
 JOBS = (b"job1", b"job2")
 NODES_MAX = 4

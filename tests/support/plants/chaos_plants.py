@@ -60,7 +60,7 @@ def silence_is_death(_: str) -> None:
 
 def arguments_stay_held(_: str) -> None:
     """A task that has ended does not let go of its arguments."""
-    from ftray.ownership.references import ReferenceTable
+    from ftray.owner.references.table import ReferenceTable
 
     _patch(ReferenceTable, "remove_submitted", lambda table, object_ids: None)
 
@@ -80,7 +80,7 @@ def spilled_objects_are_not_checked(_: str) -> None:
 
 def sockets_are_left_open(_: str) -> None:
     """A link that is over keeps its descriptor, as if somebody still had a reference to it."""
-    from ftray.wire.reactor import Reactor
+    from ftray.base.wire.reactor import Reactor
 
     hang_up = Reactor._close_socket
     kept = []
@@ -102,8 +102,8 @@ def a_helper_outlives_its_node(_: str) -> None:
 
 def what_running_generators_lose_is_lost(_: str) -> None:
     """Nobody waits for the items that an interrupted generator makes once more."""
-    from ftray.lineage.errors import no_lineage_error
-    from ftray.lineage.reconstruction import Reconstruction
+    from ftray.owner.lineage.errors import no_lineage_error
+    from ftray.owner.lineage.reconstruction import Reconstruction
 
     _patch(Reconstruction, "prepare_for_value", lambda own, object_id, value: own._states.is_pending(object_id))
     _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))
@@ -134,7 +134,7 @@ def a_handler_raises(_: str) -> None:
 
 def deaths_are_acted_on_late(_: str) -> None:
     """An owner takes a second until it repeats the task of a dead worker."""
-    from ftray.worker.submission.task_replies import TaskReplies
+    from ftray.owner.shell.submission.task_replies import TaskReplies
 
     closed = TaskReplies.on_closed
     _patch(

@@ -12,27 +12,27 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ftray.durable.actor.commits import Committer
-from ftray.durable.log.records import DurableLog
+from ftray.base.wire.owner_messages import CopyRecords
+from ftray.features.durable.actor.commits import Committer
+from ftray.features.durable.log.records import DurableLog
+from ftray.features.succession.logic.node import NodeSuccession
+from ftray.features.succession.logic.records import life_key
+from ftray.features.succession.worker.escapes import Escapes
+from ftray.gcs.history.cluster_events import ClusterEvents
+from ftray.gcs.history.losses import Losses
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
-from ftray.history.cluster_events import ClusterEvents
-from ftray.history.losses import Losses
-from ftray.lineage.references import LineageReferences
-from ftray.lineage.table import Lineage
-from ftray.ownership.references import ReferenceTable, TaskMayReply
+from ftray.owner.lineage.references import LineageReferences
+from ftray.owner.lineage.table import Lineage
+from ftray.owner.references.table import ReferenceTable, TaskMayReply
+from ftray.owner.tasks.progress import Saved
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.raylet.raylet import Raylet
-from ftray.scheduling.copy_placement import Domains
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
-from ftray.succession.logic.node import NodeSuccession
-from ftray.succession.logic.records import life_key
-from ftray.succession.worker.escapes import Escapes
-from ftray.tasks.progress import Saved
-from ftray.wire.owner_messages import CopyRecords
+from ftray.store.copy_placement import Domains
 
 MISS_CHANCE = 1e-4
 FREED = "owner has freed|raised (ObjectFreedError|ObjectLostError|OwnerDiedError)"

@@ -36,7 +36,7 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change
 from ftray.gcs.watchers import WatchHub
 from ftray.raylet.leasing.actors import Actors
-from ftray.scheduling.bundles import NodeBundles
+from ftray.raylet.scheduling.bundles import NodeBundles
 from ftray.sim.heads.faults import Fault
 from ftray.sim.heads.head import Head, Hooks
 from ftray.sim.heads.world import Options

@@ -19,19 +19,19 @@ from functools import partial
 from msgspec.structs import replace
 from support.plants.cluster_plants import skip, wrap
 
-from ftray import system
-from ftray.durable.actor.commits import Committer
-from ftray.lineage.reconstruction import Reconstruction
-from ftray.ownership.objects import IN_STORE
+from ftray.base import system
+from ftray.features.durable.actor.commits import Committer
+from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
+from ftray.owner.lineage.reconstruction import Reconstruction
+from ftray.owner.references.objects import IN_STORE
+from ftray.owner.shell.objects.prefetching import Prefetch
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
-from ftray.succession.worker.ownership_transfer import OwnershipTransfer
-from ftray.tasks.actor_calls import ActorCalls
 from ftray.worker import main as worker_main
-from ftray.worker.objects.prefetching import Prefetch
-from ftray.worker.rpc.liveness import Liveness
 
 FIRST_SEED = 800_000
 CPU_S_MAX = 480.0

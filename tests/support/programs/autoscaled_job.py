@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import ftray
-from ftray.admin.autoscaling import read_status
-from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.provider import Machine, MachineState
 from ftray.autoscaler.records import LAUNCH_LABEL
+from ftray.operations.admin.autoscaling import read_status
+from ftray.operations.admin.connection import ClusterConnection
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 T = TypeVar("T")

@@ -10,9 +10,9 @@ import pytest
 from support.processes import wait_until
 from support.simulation import TIMEOUT_S
 
-from ftray import system
-from ftray.admin import backup_file
-from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.base import system
+from ftray.operations.admin import backup_file
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.sim.cluster.nodes import TOKEN
 
 

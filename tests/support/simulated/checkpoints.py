@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import ftray
-from ftray import system
-from ftray.api.startup import joining
+from ftray.base import system
+from ftray.driver import joining
+from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.worker.core import get_core
 
 FOLDER = "/checkpoints"
 LARGE = 200_000

@@ -8,7 +8,7 @@ from support.processes import wait_until
 from support.simulation import id_of
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.gcs.state import replica_records
 
 LIMIT_S = 100.0

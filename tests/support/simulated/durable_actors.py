@@ -10,8 +10,8 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import id_of
 
 import ftray
-from ftray import system
-from ftray.worker.core import get_core
+from ftray.base import system
+from ftray.owner.shell.core import get_core
 
 SPOT = {"resources": {"spot": 0.01}}
 LARGE = 300_000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.history import incidents, read_history
+from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
+from ftray.operations.admin.history import incidents, read_history
 from ftray.sim.cluster.nodes import TOKEN
 
 

@@ -9,7 +9,7 @@ from support.processes import wait_until
 from support.simulation import TIMEOUT_S, id_of
 
 import ftray
-from ftray import system
+from ftray.base import system
 from ftray.exceptions import ActorDiedError
 
 LARGE = 300_000

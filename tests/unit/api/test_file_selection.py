@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ftray.admin import backup_file
-from ftray.api.startup.file_selection import Patterns, select_files
+from ftray.base.wire.tokens import Tokens
+from ftray.driver.file_selection import Patterns, select_files
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.gcs import journal_format
 from ftray.gcs.state import snapshot
-from ftray.wire.tokens import Tokens
+from ftray.operations.admin import backup_file
 
 BODY = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj\n"
 TOKEN = "0123456789abcdef" * 4

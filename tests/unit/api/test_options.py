@@ -19,9 +19,9 @@ from ftray.api.calls.options import (
     check_options,
     task_options,
 )
-from ftray.config import Config
-from ftray.wire.messages import decode, encode
-from ftray.wire.task_messages import STREAMING, PushTask, TaskOptions
+from ftray.base.config import Config
+from ftray.base.wire.messages import decode, encode
+from ftray.base.wire.task_messages import STREAMING, PushTask, TaskOptions
 
 NOT_IN_TASK_OPTIONS = {
     *RESOURCE_OPTIONS,

@@ -20,11 +20,11 @@ from random import Random
 
 import pytest
 
-from ftray.api.startup import file_selection, packaging
-from ftray.api.startup.file_selection import NO_GITIGNORE, Patterns, select_files
-from ftray.api.startup.ignoring import Rules, left_out
+from ftray.base.ids import content_hash
+from ftray.driver import file_selection, packaging
+from ftray.driver.file_selection import NO_GITIGNORE, Patterns, select_files
+from ftray.driver.ignoring import Rules, left_out
 from ftray.exceptions import RuntimeEnvSetupError
-from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import DEPTH_MAX, Manifest, PackageError, package_uri, unpack
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv
 
@@ -311,10 +311,10 @@ def test_paths_that_cannot_be_used_are_named(tmp_path: Path, monkeypatch: pytest
 def test_modules_are_found_where_they_are() -> None:
     import email.mime
 
-    import ftray.ids
+    import ftray.base.ids
 
     assert packaging._path_of_module(email.mime) == os.path.dirname(email.__file__)
-    assert packaging._path_of_module(ftray.ids) == os.path.dirname(os.path.abspath(ftray.__file__))
+    assert packaging._path_of_module(ftray.base.ids) == os.path.dirname(os.path.abspath(ftray.__file__))
     assert packaging._path_of_module(stat) == os.path.abspath(stat.__file__)
 
 

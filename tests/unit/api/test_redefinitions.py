@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ftray.api.calls.redefinitions import RESIZES_MAX, Watch
-from ftray.serialization.codec import dump_inband
+from ftray.base.serialization.codec import dump_inband
 
 IMPORTS = "import argparse, collections, dataclasses, enum, functools, types, ftray, numpy as np\n"
 READS_X = "\ndef f(): return x"

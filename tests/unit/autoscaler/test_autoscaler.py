@@ -17,13 +17,13 @@ from ftray.autoscaler.records import LAUNCH_LABEL, RequestedBundle, ResourceRequ
 from ftray.autoscaler.scaler import Scaler, launchable
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.autoscaler.survey import survey
+from ftray.base.ids import HEAD_RESOURCE
+from ftray.base.wire.placement import Where
+from ftray.base.wire.usage import ClassUsage, NodeUsage, Resting
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
 from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import ActorRecord, ActorState, KvRecord, NodeRecord, NodeState
-from ftray.ids import HEAD_RESOURCE
-from ftray.wire.placement import Where
-from ftray.wire.usage import ClassUsage, NodeUsage, Resting
 
 SMALL = NodeType(name="small", resources={"CPU": 2}, max_nodes=50)
 LARGE = NodeType(name="large", resources={"CPU": 16}, max_nodes=50)

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 from rich.console import Console
 
-from ftray.admin.metric_families import build
 from ftray.autoscaler.status import Decision, DemandStatus, LaunchStatus, Status, TypeStatus
 from ftray.cli import status_autoscaler
+from ftray.operations.admin.metric_families import build
 
 BUSY = Status(
     name="lab", provider="slurm", state="running", error="sbatch is slow", backoff_s=4, max_nodes=9, machines=4,

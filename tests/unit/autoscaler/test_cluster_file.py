@@ -11,7 +11,7 @@ import pytest
 from ftray.autoscaler import providers
 from ftray.autoscaler.cluster_file import FILE_BYTES_MAX, ClusterFileError, parse_cluster_file, read_cluster_file
 from ftray.autoscaler.spec import ClusterSpec, FilePath, NodeType
-from ftray.user_input.files import UserFileError
+from ftray.base.user_input.files import UserFileError
 
 FILE = """\
 name = "lab"

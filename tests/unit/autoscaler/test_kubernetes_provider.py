@@ -16,10 +16,10 @@ from ftray.autoscaler.providers.kubernetes import ApiError, Options, create
 from ftray.autoscaler.providers.kubernetes_markets import labels_of
 from ftray.autoscaler.providers.kubernetes_pods import LAUNCH_LABEL, machine_of, manifest
 from ftray.autoscaler.spec import NodeType
-from ftray.config import Config, own_settings
-from ftray.memory.logic.victims import GIB, STORE_SHARE
-from ftray.wire.domains import MARKET_LABEL, SPOT, ZONE_LABEL
-from ftray.wire.placement import IN, LabelRule, Where
+from ftray.base.config import Config, own_settings
+from ftray.base.wire.domains import MARKET_LABEL, SPOT, ZONE_LABEL
+from ftray.base.wire.placement import IN, LabelRule, Where
+from ftray.raylet.memory.logic.victims import GIB, STORE_SHARE
 
 ACCESS = ClusterAccess(name="demo", cluster_id="ab" * 16, token="cd" * 32)
 LAUNCH_ID = "0123456789abcdef"

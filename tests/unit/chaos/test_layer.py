@@ -1,4 +1,4 @@
-"""The chaos layer's versions of `ftray.system` calls, against plain sockets in the same process."""
+"""The chaos layer's versions of `ftray.base.system` calls, against plain sockets in the same process."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from ftray import system
+from ftray.base import system
+from ftray.base.wire.connector import connect_blocking
 from ftray.chaos import layer
 from ftray.chaos.board import Board
 from ftray.chaos.conditions import Condition
 from ftray.gcs.files import OS_FILES
-from ftray.wire.connector import connect_blocking
 
 LIMIT_S = 10.0
 CUT = [Condition("cut", "node 0")]

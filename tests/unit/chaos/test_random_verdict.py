@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ftray.base.config import Config
 from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.programs import FaultSummary, Outcome, Program, Run, Shape, expected_values, judge, judge_resumed
@@ -23,7 +24,6 @@ from ftray.chaos.programs.expectations import (
 )
 from ftray.chaos.programs.steps import ALWAYS, Actor, Arg, Call, Cancel, Drop, Exit, Kill, Put, Read, Take, Where
 from ftray.chaos.workloads.random_programs import summarize
-from ftray.config import Config
 
 BIG = (200_000,)
 NONE = FaultSummary()

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ftray.base.wire.messages import PushActorTask, PushTask
 from ftray.chaos.evidence import variables
 from ftray.chaos.evidence.digests import WORK_MAX, digest_of
 from ftray.chaos.evidence.repeats import RepeatRecorder
@@ -17,7 +18,6 @@ from ftray.chaos.verdicts.facts import Fact, Facts
 from ftray.chaos.verdicts.judge import Judge, Trial
 from ftray.chaos.verdicts.observation import EMPTY, Observation, content_of
 from ftray.util import DurableDict
-from ftray.wire.messages import PushActorTask, PushTask
 
 RESTART = Hit("the driver was killed", driver=True)
 RETRY = Hit("a worker was killed", (Callee("f"),))

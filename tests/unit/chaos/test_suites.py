@@ -6,12 +6,12 @@ import random
 
 import pytest
 
+from ftray.base.user_input.files import UserFileError
 from ftray.chaos import suites
 from ftray.chaos.faults import ACTIONS, REAL
 from ftray.chaos.nemeses import NEMESES
 from ftray.chaos.suite import plan, read, stretched
 from ftray.chaos.workloads import WORKLOADS
-from ftray.user_input.files import UserFileError
 
 TEXT = """\
 duration_s = 10

@@ -6,10 +6,9 @@ import contextlib
 
 import pytest
 
-from ftray.admin.backup_file import read_backup
 from ftray.cli.backup_of_stopped import back_up_directories
-from ftray.durable.replication import file_format
-from ftray.durable.replication.parts import split
+from ftray.features.durable.replication import file_format
+from ftray.features.durable.replication.parts import split
 from ftray.gcs.files import OS_FILES
 from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal
 from ftray.gcs.raft.conversion import convert
@@ -20,6 +19,7 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.namespaces import STATE_REPLICAS, TOKEN_STEPS
+from ftray.operations.admin.backup_file import read_backup
 
 CLUSTER, NODE, DRIVER, ACTOR, COPY = (bytes([number]) * 16 for number in range(1, 6))
 FORMER_RANK, RANK = (replica_records.worker_rank(incarnation, 1) for incarnation in (0, 1))

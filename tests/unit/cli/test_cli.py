@@ -20,6 +20,10 @@ import pytest
 from click.testing import CliRunner, Result
 from support.wire_hosts import CLUSTER, TOKEN, make_reactor
 
+from ftray.base.wire.background import PlainLoop
+from ftray.base.wire.messages import Message, ToolQuery, ToolReply
+from ftray.base.wire.reactor import Link
+from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.cli import COMMANDS, main, stop
 from ftray.cli.launch import explained
 from ftray.cli.options import Amount, ByteSize, JsonObject, addresses
@@ -28,11 +32,7 @@ from ftray.cli.start import _spec
 from ftray.cli.stop import started_by_cli
 from ftray.cli.tables import amount, size
 from ftray.exceptions import AuthenticationError, ProtocolError
-from ftray.session import folders as session_module
-from ftray.wire.background import PlainLoop
-from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.reactor import Link
-from ftray.wire.tool_client import ToolClient, ToolError
+from ftray.raylet.session import folders as session_module
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +82,7 @@ def test_each_option_has_a_help_text_and_each_command_has_json(name: str) -> Non
 def test_help_is_quick_because_it_imports_little() -> None:
     code = "import sys; from ftray.cli import main; print(sorted(sys.modules))"
     output = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    for module in ("trio", "rich", "msgspec", "psutil", "ftray.wire", "ftray.raylet"):
+    for module in ("trio", "rich", "msgspec", "psutil", "ftray.base.wire", "ftray.raylet"):
         assert f"'{module}'" not in output
 
 
@@ -362,7 +362,9 @@ def test_status_in_tables_and_as_json(monkeypatch: pytest.MonkeyPatch) -> None:
     silent = [{"node_id": "ee" * 16, "hostname": "h\x1b[2J", "error": "no reply within 2 s"}]
     status = {**STATUS, "cluster": cluster, "nodes": [STATUS], "unanswered": silent}
     monkeypatch.setattr("ftray.cli.find.connect", lambda root, address: nullcontext())
-    monkeypatch.setattr("ftray.admin.state.ClusterState", lambda connection: SimpleNamespace(status=lambda: status))
+    monkeypatch.setattr(
+        "ftray.operations.admin.state.ClusterState", lambda connection: SimpleNamespace(status=lambda: status)
+    )
     monkeypatch.setenv("COLUMNS", "140")
     shown = run("status")
     assert shown.exit_code == 0
@@ -449,7 +451,7 @@ def test_a_session_that_does_not_answer_is_found_but_fails_the_command(
     from ftray.cli.find import find_cluster
 
     monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.1)
-    monkeypatch.setattr("ftray.admin.nodes.HEADS_WAIT_S", 0.1)
+    monkeypatch.setattr("ftray.operations.admin.nodes.HEADS_WAIT_S", 0.1)
     root = short_root
     folder = session_module.create_session(root)
     session_module.write_token(folder, TOKEN)

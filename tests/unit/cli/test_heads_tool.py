@@ -12,13 +12,13 @@ import pytest
 from support.gcs.heads_world import Head, HeadsWorld
 from support.wire_hosts import Recorder, install_clock, make_reactor
 
+from ftray.base.wire.handshake import ROLE_TOOL
+from ftray.base.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
+from ftray.base.wire.messages import NO_CANDIDATE, ToolQuery, ToolReply
+from ftray.base.wire.tool_client import ToolError
 from ftray.cli import heads as heads_cli
 from ftray.cli import start as start_cli
 from ftray.cli.output import NOT_FOUND, Failure
-from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.head_queries import AddHead, GetHeadStatus, RemoveHead, TransferLeadership
-from ftray.wire.messages import NO_CANDIDATE, ToolQuery, ToolReply
-from ftray.wire.tool_client import ToolError
 
 
 @pytest.fixture

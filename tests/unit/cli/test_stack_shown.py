@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from ftray.admin.user_frames import of_user, shown_threads
 from ftray.cli.stack import _show as show
+from ftray.operations.admin.user_frames import of_user, shown_threads
 
 LIB = "/usr/lib/python3.11"
 START = ["/site/ftray/worker/main.py:88 worker_main", "/site/ftray/raylet/main.py:1 main", "<string>:1 <module>"]
 CALLED = ["/site/ftray/worker/execution/executor.py:352 execute", *START]
-IDLE = ["/site/ftray/wire/reactor.py:276 poll", *CALLED]
+IDLE = ["/site/ftray/base/wire/reactor.py:276 poll", *CALLED]
 THREAD = [f"{LIB}/threading.py:982 run", f"{LIB}/threading.py:1002 _bootstrap"]
 DUMP = (
     'Thread 0x1 (most recent call first):\n  File "/lib/app/run.py", line 1 in run\n\n'
-    'Thread 0x3 (most recent call first):\n  File "/site/ftray/wire/loop.py", line 71 in _run\n'
+    'Thread 0x3 (most recent call first):\n  File "/site/ftray/base/wire/loop.py", line 71 in _run\n'
     f'  File "{LIB}/threading.py", line 982 in run\n\n'
     'Current thread 0x2 (most recent call first):\n  File "/home/me/job.py", line 3 in stuck\n'
     '  File "/site/ftray/worker/execution/executor.py", line 352 in execute\n  File "<string>", line 1 in <module>\n'
@@ -44,7 +44,7 @@ def test_nothing_is_left_of_a_thread_that_runs_nothing_of_the_programs() -> None
 
 
 def test_of_what_it_waits_in_the_call_is_shown_that_it_has_made() -> None:
-    get = ["/site/ftray/wire/reactor.py:276 poll", "/site/ftray/api/objects.py:54 get"]
+    get = ["/site/ftray/base/wire/reactor.py:276 poll", "/site/ftray/api/objects.py:54 get"]
     assert of_user([*get, "job.py:6 outer", *CALLED], worker=True) == [get[1], "job.py:6 outer"]
     assert of_user([*get, "<string>:9 <module>"], worker=False) == [get[1], "<string>:9 <module>"]
     sleep = ["/site/trio/_core/_traps.py:71 _yield", "/site/trio/_timeouts.py:116 sleep"]

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from ftray.base.wire.handshake import cluster_id_of, is_salted_cluster_id
 from ftray.cli import launch, start, start_directory
 from ftray.cli.output import Failure
 from ftray.gcs.replica import SingleReplica
-from ftray.wire.handshake import cluster_id_of, is_salted_cluster_id
 
 TOKEN = "ab" * 32
 THREE = ("--heads", "a:1,b:1,c:1")

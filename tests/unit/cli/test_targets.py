@@ -12,11 +12,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from ftray.admin.connection import ClusterConnection
-from ftray.api.startup.driver_node import driver_node_spec
 from ftray.autoscaler.cluster_file import read_cluster_file
 from ftray.cli import confirmation, main, up_record
-from ftray.session import folders
+from ftray.driver.driver_node import driver_node_spec
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.raylet.session import folders
 
 A = "127.0.0.1:1"
 B = "127.0.0.1:2"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from support.gcs.gcs_states import DRIVER, JOB, N1, N2, A, B, Gcs, ident
 
+from ftray.base.ids import actor_group_id
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.gcs.state.tables import Change, Table
-from ftray.ids import actor_group_id
 
 CAUSE = c.DeathCauseRecord(reason="killed")
 

@@ -19,13 +19,13 @@ from support.gcs.gcs_world import ACTOR, JOB, NODE, WORKER, RawClient, gcs_world
 from support.gcs.heads_world import HeadsWorld
 from support.wire_hosts import install_clock
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.frames import PREFIX, encode_frame
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import state as state_module
 from ftray.gcs.state.commands import COMMAND_VERSION, encode_command
 from ftray.gcs.state.errors import CommandError
 from ftray.gcs.state.tables import Code
-from ftray.wire import messages as m
-from ftray.wire.frames import PREFIX, encode_frame
 
 VERSION = bytes([COMMAND_VERSION])
 PUT = encode_command(put(b"k"))

@@ -25,7 +25,7 @@ from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenError
 from ftray.gcs.state.requests import Request
 from ftray.raylet.gcs_host import GcsHost
-from ftray.session.spec import NodeSpec
+from ftray.raylet.session.spec import NodeSpec
 
 CLUSTER = b"c" * 16
 

@@ -17,12 +17,12 @@ from support.gcs.heads_world import HeadsWorld
 from support.gcs.raft_world import CLUSTER, Disk, Host, MemoryJournal, World
 from support.wire_hosts import Clock, RawPeer, install_clock, make_reactor
 
+from ftray.base.wire import unauthenticated
+from ftray.base.wire.unauthenticated import UnauthenticatedLinks
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, RollbackDetector
-from ftray.wire import unauthenticated
-from ftray.wire.unauthenticated import UnauthenticatedLinks
 
 
 def made(heads: int = 3) -> World:

@@ -449,7 +449,7 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
             raise OSError(errno.ENOSPC, "no room")
         return real(fd, data, offset)
 
-    monkeypatch.setattr("ftray.system.pwrite", full)
+    monkeypatch.setattr("ftray.base.system.pwrite", full)
     with pytest.raises(JournalWriteError):
         replica.submit(b"c", sequence + 1, put("x"))
     assert not new.exists() and not replica.compactor.running

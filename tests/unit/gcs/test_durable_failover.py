@@ -6,14 +6,14 @@ import msgspec
 import pytest
 from support.gcs.manager_leader import DRIVER, JOB, N1, N2, N3, A, B, Leader
 
-from ftray.admin.restore_plan import plan_restore
+from ftray.base.wire.messages import StopActor
+from ftray.base.wire.values import ActorCreation
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.durable_actors import DurableActors
 from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.state import GcsState
-from ftray.wire.messages import StopActor
-from ftray.wire.values import ActorCreation
+from ftray.operations.admin.restore_plan import plan_restore
 
 CREATION = msgspec.msgpack.encode(ActorCreation(A, b"", "Counter", b"", (), (), 1, -1, "", b"", "", durable=True))
 

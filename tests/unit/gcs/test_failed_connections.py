@@ -9,10 +9,10 @@ from contextlib import closing
 
 import pytest
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Table
-from ftray.wire.reactor import Reactor
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from support.gcs.gcs_world import JOB, NODE, WORKER, Events, put, register_actor
 from support.gcs.heads_world import Head, HeadsWorld
 from support.wire_hosts import Recorder, install_clock, make_reactor
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_GCS
 from ftray.gcs import deferred_requests as held_module
 from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import decode_changes
@@ -19,8 +21,6 @@ from ftray.gcs.leader_search import NO_LEADER_MS
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_GCS
 
 
 @pytest.fixture

@@ -8,14 +8,14 @@ import pytest
 from support.gcs.gcs_states import CAUSE, JOB, N1, N2, A, ident
 from support.gcs.group_leader import G, H, Leader
 
+from ftray.base.ids import group_resource
+from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
+from ftray.base.wire.messages import StartActor
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import group_manager
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.group_manager import RETRY_DELAY_MS, SEARCH_RETRY_MS
 from ftray.gcs.state.tables import Code, DeathKind, GroupRecord, GroupState
-from ftray.ids import group_resource
-from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
-from ftray.wire.messages import StartActor
 
 
 def kinds(effects: list[Effect]) -> list[tuple[str, bytes]]:

@@ -7,11 +7,11 @@ import random
 
 import pytest
 
+from ftray.base.wire.placement import IN, NOT_IN, LabelRule
 from ftray.gcs.state.group_placement import choose_nodes, missing
 from ftray.gcs.state.groups import breaks_strategy
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.tables import Bundle, BundleState, GroupRecord, Strategy
-from ftray.wire.placement import IN, NOT_IN, LabelRule
 
 
 def node(number: int) -> bytes:

@@ -6,13 +6,13 @@ import pytest
 from support.gcs.gcs_states import CAUSE, JOB, N1, N2, N3, A, ident
 from support.gcs.group_leader import G, H, Leader
 
+from ftray.base.ids import group_resource
+from ftray.base.wire.group_messages import ReturnBundles
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import group_manager
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_repair import PARTIAL_CLAIM_MS, PREEMPT_AFTER_MS
 from ftray.gcs.state.groups import reason_of, unplaced
-from ftray.ids import group_resource
-from ftray.wire.group_messages import ReturnBundles
 
 K = ident("k")
 NEW = ident("new")

@@ -14,15 +14,15 @@ from support.gcs.gcs_world import CLIENT, Events, put
 from support.gcs.heads_world import Head, HeadsWorld
 from support.wire_hosts import Clock, install_clock, make_reactor, settle
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.frames import PREFIX
+from ftray.base.wire.head_messages import GcsFollower, GcsHeads, GcsPing
+from ftray.base.wire.reactor import Link
 from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import encode_change, encode_result, join_changes
 from ftray.gcs.leader_search import SILENCE_MS
 from ftray.gcs.raft.library import BATCH_BYTES
 from ftray.gcs.state.tables import Change, Code, KvRecord, Result, Table, kv_key
-from ftray.wire import messages as m
-from ftray.wire.frames import PREFIX
-from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsPing
-from ftray.wire.reactor import Link
 
 STEP_MS = 5.0
 

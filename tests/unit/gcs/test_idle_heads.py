@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.idle import ACK_EVERY
 from ftray.gcs.raft.library import Engine

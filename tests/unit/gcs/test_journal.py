@@ -254,7 +254,7 @@ def test_also_after_a_write_that_was_taken_back_the_last_frame_is_sealed(
     journal.seal()
     journal.append([entry(2)])
     with monkeypatch.context() as patch:
-        patch.setattr("ftray.system.pwrite", failing(errno.ENOSPC))
+        patch.setattr("ftray.base.system.pwrite", failing(errno.ENOSPC))
         with pytest.raises(JournalWriteError):
             journal.sync()
     journal.seal()
@@ -353,7 +353,7 @@ def test_a_full_disk_refuses_the_batch_and_nothing_else(path: Path, monkeypatch:
     journal.append([entry(1)])
     journal.sync()
     size = path.stat().st_size
-    monkeypatch.setattr("ftray.system.pwrite", failing(errno.ENOSPC))
+    monkeypatch.setattr("ftray.base.system.pwrite", failing(errno.ENOSPC))
     journal.append([entry(2)])
     with pytest.raises(JournalWriteError, match="free some disk space"):
         journal.sync()
@@ -414,7 +414,7 @@ def test_a_write_that_can_not_be_taken_back_closes_the_journal(path: Path, monke
     journal = Journal.open(path, CLUSTER)
     list(journal.replay())
     journal.append([entry(1)])
-    monkeypatch.setattr("ftray.system.pwrite", failing(errno.EIO))
+    monkeypatch.setattr("ftray.base.system.pwrite", failing(errno.EIO))
     monkeypatch.setattr(os, "ftruncate", lambda fd, size: broken(fd))
     with pytest.raises(JournalFailedError):
         journal.sync()

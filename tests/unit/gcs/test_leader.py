@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from support.gcs.gcs_world import ACTOR, JOB, NODE, WORKER, Events, World, gcs_world, raylet, register_actor
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.reactor import Link
 from ftray.gcs import journal as journal_module
 from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorState, Change, Code, NodeState, Table
-from ftray.wire import messages as m
-from ftray.wire.reactor import Link
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from support.gcs.manager_leader import DRIVER, JOB, N1, N2, N3, A, B, Leader, ident
 
+from ftray.base.wire.messages import JobEnded, StartActor, StopActor
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.managers import QUICK_FAILURES_FREE
 from ftray.gcs.state.placement import UNITS, Placement, to_units
 from ftray.gcs.state.tables import ActorState, Code, Result
-from ftray.wire.messages import JobEnded, StartActor, StopActor
 
 CAUSE = c.DeathCauseRecord(reason="killed by signal 9")
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from ftray.admin.restore_plan import plan_restore
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import namespaces
 from ftray.gcs.state.namespaces import REGISTRY, Lifetime, Restore
 from ftray.gcs.state.state import GcsState
+from ftray.operations.admin.restore_plan import plan_restore
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs/internals/gcs.md"

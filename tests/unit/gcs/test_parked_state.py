@@ -9,9 +9,9 @@ import types
 import pytest
 from support.gcs.gcs_states import CAUSE, DRIVER, JOB, N1, A, B, Gcs
 
-from ftray.durable.log.records import DurableLog
-from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import FtrayError
+from ftray.features.durable.log.records import DurableLog
+from ftray.features.durable.pickling.actor_state import StateCodec
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.lifecycle import LOADS_MAX
 from ftray.gcs.state.namespaces import HANDLES

@@ -12,12 +12,12 @@ from support.gcs.heads_world import HeadsWorld
 from support.gcs.raft_steps import followers, made
 from support.wire_hosts import install_clock, make_reactor
 
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.raft import flow_control as window_module
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.state.tables import Result
-from ftray.wire.reactor import Reactor
 
 
 def test_bytes_in_flight_stay_within_the_window(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,13 +11,13 @@ from support.gcs.gcs_world import NODE, Events, put
 from support.gcs.heads_world import HeadsWorld
 from support.wire_hosts import install_clock
 
+from ftray.base.wire.handshake import cluster_id_of
 from ftray.gcs.leader_search import NO_LEADER_MS, SILENCE_MS
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.replica import JOURNAL_NAME
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, Code, KvRecord, NodeState, Table, kv_key
-from ftray.wire.handshake import cluster_id_of
 
 
 @pytest.fixture
@@ -311,8 +311,8 @@ def test_one_head_of_several_may_be_the_only_one(world: HeadsWorld) -> None:
 
 
 def test_an_invalid_peer_message_closes_the_link(world: HeadsWorld) -> None:
-    from ftray.wire.handshake import ROLE_HEAD
-    from ftray.wire.head_messages import RaftPacket
+    from ftray.base.wire.handshake import ROLE_HEAD
+    from ftray.base.wire.head_messages import RaftPacket
 
     world.start()
     leader = world.leader()

@@ -180,7 +180,7 @@ def test_a_full_disk_refuses_commands_and_the_replica_continues(
 ) -> None:
     replica = opened(tmp_path)
     replica.submit(ME, 1, put("a"))
-    monkeypatch.setattr("ftray.system.pwrite", no_space)
+    monkeypatch.setattr("ftray.base.system.pwrite", no_space)
     with pytest.raises(JournalWriteError):
         replica.submit(ME, 2, put("b"))
     results: list[Result] = []

@@ -11,14 +11,14 @@ import pytest
 from support.gcs.gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, register_actor
 from support.wire_hosts import RawPeer
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_GCS, ROLE_TASK
+from ftray.base.wire.reactor import Link
 from ftray.gcs import journal as journal_module
 from ftray.gcs.client import RETRIES_MAX, RETRY_MS
 from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorRecord, Code, Result, Table, kv_key
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_GCS, ROLE_TASK
-from ftray.wire.reactor import Link
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.gcs.client import GcsClient
 from ftray.gcs.raft.shell import Timing
 from ftray.gcs.replica import SingleReplica

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 from support.gcs.gcs_states import C3, CAUSE, DRIVER, JOB, N1, N2, N3, A, B, Gcs, ident, kv_keys, register_node
 
+from ftray.base.wire.placement import EXISTS, IN, LabelRule, Where
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import handlers
 from ftray.gcs.state.errors import CommandError, CommandVersionError, UnknownCommandError
 from ftray.gcs.state.lifecycle import PARKED, TRANSITIONS, ActorEvent
 from ftray.gcs.state.state import admit
 from ftray.gcs.state.tables import ActorState, Code, DeathKind, JobState, NodeState
-from ftray.wire.placement import EXISTS, IN, LabelRule, Where
 
 EXAMPLES: list[Any] = [
     register_node(N1),

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from support.gcs.gcs_world import Events, RawClient, World, gcs_world, put
 
+from ftray.base.wire import messages as m
+from ftray.base.wire.reactor import Link
 from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import decode_changes
 from ftray.gcs.leader_search import RECONNECT_MAX_MS
@@ -15,8 +17,6 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state import state as state_module
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import Change, Result, Table, kv_key
-from ftray.wire import messages as m
-from ftray.wire.reactor import Link
 
 
 @pytest.fixture

@@ -72,13 +72,13 @@ def test_the_ideal_is_that_of_workers_that_take_the_next_task_when_they_are_free
 
 def test_samples_are_summed_by_function_and_named_within_their_package() -> None:
     lines = {
-        "/home/me/tree/ftray/worker/submission/task_submitter.py:Submitter.submit:10": 2,
-        "/home/me/tree/ftray/worker/submission/task_submitter.py:Submitter.submit:12": 4,
+        "/home/me/tree/ftray/owner/shell/submission/task_submitter.py:Submitter.submit:10": 2,
+        "/home/me/tree/ftray/owner/shell/submission/task_submitter.py:Submitter.submit:12": 4,
         "/env/lib/python3.11/site-packages/trio/_core.py:run:1": 1,
         "/usr/lib/python3.11/socket.py:send:5": 1,
     }
     assert hottest(lines.items(), 3) == (
-        HotSpot("ftray/worker/submission/task_submitter.py Submitter.submit", 0.75),
+        HotSpot("ftray/owner/shell/submission/task_submitter.py Submitter.submit", 0.75),
         HotSpot("trio/_core.py run", 0.125),
         HotSpot("socket.py send", 0.125),
     )

@@ -16,8 +16,8 @@ from manual.introspection import docstring, fields, parameters, signature
 
 from ftray import exceptions
 from ftray.api.calls.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, TASK_OPTIONS
+from ftray.base.config import Config
 from ftray.cli import main
-from ftray.config import Config
 
 pytestmark = pytest.mark.heavy
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from ftray.base.config import Config
 from ftray.cli import main
-from ftray.config import Config
 from ftray.exceptions import TaskError, UserCodeException
 
 pytestmark = pytest.mark.python_build

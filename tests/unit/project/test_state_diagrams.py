@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from ftray.client.transport import stream
-from ftray.durable.log import call_states
-from ftray.durable.replication import reader, writer
-from ftray.ownership import objects
-from ftray.preload import planner
-from ftray.succession.logic import phases, rebuilding, replication, roll_calls, takeover
-from ftray.tasks import states as task_states
+from ftray.base.preload import planner
+from ftray.features.durable.log import call_states
+from ftray.features.durable.replication import reader, writer
+from ftray.features.succession.logic import phases, rebuilding, replication, roll_calls, takeover
+from ftray.operations.client.transport import stream
+from ftray.owner.references import objects
+from ftray.owner.tasks import states as task_states
 
 DOCS = Path(__file__).parents[3] / "docs"
 DIAGRAM = re.compile(r"(?<=```mermaid\n)stateDiagram-v2\n.*?(?=```)", re.DOTALL)

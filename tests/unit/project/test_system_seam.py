@@ -1,4 +1,4 @@
-"""Code that runs in the simulator reaches the operating system only through `ftray.system`.
+"""Code that runs in the simulator reaches the operating system only through `ftray.base.system`.
 
 A direct call would act on the real machine in the middle of a simulated run, and a `global` variable would be shared by
 all simulated processes.
@@ -18,17 +18,18 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3] / "ftray"
 CHECKED = (
-    "worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "api/calls/*.py", "api/cluster/*.py",
-    "api/display/*.py", "api/startup/*.py", "serialization/*.py", "session/*.py", "store/spill_io.py",
-    "checkpoints/**/*.py", "atomic_files.py", "durable/actor/*.py", "durable/caller/*.py", "durable/node/*.py",
-    "durable/pickling/actor_state.py", "succession/**/*.py", "memory/**/*.py",
+    "owner/shell/**/*.py", "worker/**/*.py", "raylet/**/*.py", "api/**/*.py", "driver/*.py", "base/wire/**/*.py",
+    "base/serialization/*.py", "base/atomic_files.py", "store/spill_io.py", "features/checkpoints/**/*.py",
+    "features/durable/actor/*.py", "features/durable/caller/*.py", "features/durable/node/*.py",
+    "features/durable/pickling/actor_state.py", "features/succession/**/*.py",
 )  # fmt: skip
 SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
     "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid",
 }  # fmt: skip
 MAY_BYPASS = re.compile(
-    rf"^ *(?:(?:import|from) (?:.*\b)?(?:{'|'.join(SYSTEM_MODULES)})\b|from ftray\.system |global )|(?<![.\w])open\(",
+    rf"^ *(?:(?:import|from) (?:.*\b)?(?:{'|'.join(SYSTEM_MODULES)})\b|from ftray\.base\.system |global )"
+    r"|(?<![.\w])open\(",
     re.MULTILINE,
 )
 """A formatted module without a match has no direct use, and need not be parsed."""
@@ -40,70 +41,100 @@ PURE = {
 
 NOT_SIMULATED = {
     "starting real processes and sessions": (
-        "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
+        "api/lifecycle.py",
+        "raylet/session/launcher.py",
+        "raylet/session/terminal.py",
+        "owner/shell/runtime/fork_guard.py",
     ),
     "the exit of a real interpreter": ("worker/execution/finalization.py",),
-    "pruning of checkpoints": ("checkpoints/pruning.py", "checkpoints/run_recorder.py"),
-    "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_log_files.py"),
-    "TLS": ("wire/tls_setting.py", "wire/tls_folder.py", "wire/tls_throwaway.py"),
-    "the dashboard": ("session/dashboard.py",),
-    "clients outside the cluster": ("session/signals.py",),
-    "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),
-    "the state folder": ("session/state_folder.py",),
-    "copies for runs under test": ("session/checkpoint_copies.py",),
-    "measuring": ("session/machine.py", "memory/usage.py", "worker/execution/usage_meter.py"),
+    "pruning of checkpoints": ("features/checkpoints/pruning.py", "features/checkpoints/run_recorder.py"),
+    "submitted jobs": ("driver/submitted.py", "raylet/admin/job_log_files.py"),
+    "TLS": ("base/wire/tls_setting.py", "base/wire/tls_folder.py", "base/wire/tls_throwaway.py"),
+    "the dashboard": ("raylet/session/dashboard.py",),
+    "clients outside the cluster": ("raylet/session/signals.py",),
+    "session directories": ("raylet/session/dir_lock.py", "raylet/session/scratch.py", "raylet/session/folders.py"),
+    "the state folder": ("raylet/session/state_folder.py",),
+    "copies for runs under test": ("raylet/session/checkpoint_copies.py",),
+    "measuring": ("raylet/session/machine.py", "raylet/memory/usage.py", "worker/execution/usage_meter.py"),
     "runtime environments": (
-        "api/startup/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
-        "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
-        "raylet/runtime_envs/pip_settings.py", "raylet/runtime_envs/requirement_files.py",
-        "raylet/workers/other_python.py", "raylet/workers/other_python_start.py", "api/startup/project_packing.py",
-        "raylet/runtime_envs/plans.py", "session/job_copies.py", "raylet/runtime_envs/job_folders.py",
-        "session/job_folder_store.py",
-        "api/startup/file_selection.py", "api/startup/git_ignores.py",
+        "driver/packaging.py",
+        "raylet/runtime_envs/environments.py",
+        "raylet/runtime_envs/packages.py",
+        "raylet/runtime_envs/installations.py",
+        "raylet/runtime_envs/installer.py",
+        "raylet/runtime_envs/layering.py",
+        "raylet/runtime_envs/pip_settings.py",
+        "raylet/runtime_envs/requirement_files.py",
+        "raylet/workers/other_python.py",
+        "raylet/workers/other_python_start.py",
+        "driver/project_packing.py",
+        "raylet/runtime_envs/plans.py",
+        "raylet/runtime_envs/shared_folders.py",
+        "raylet/session/job_copies.py",
+        "raylet/runtime_envs/job_folders.py",
+        "raylet/session/job_folder_store.py",
+        "driver/file_selection.py",
+        "driver/git_ignores.py",
     ),
     "the evidence of checkpoints, which is about real files and a real interpreter": (
-        "checkpoints/evidence.py", "checkpoints/packages.py", "checkpoints/sources.py", "checkpoints/watching.py",
-        "checkpoints/footprints/descriptors.py", "checkpoints/footprints/contents.py",
-        "checkpoints/footprints/file_events.py", "checkpoints/footprints/paths.py",
-        "checkpoints/footprints/sqlite_logs.py", "checkpoints/footprints/task_files.py",
-        "checkpoints/footprints/sqlite_attachments.py",
+        "features/checkpoints/evidence.py",
+        "features/checkpoints/packages.py",
+        "features/checkpoints/sources.py",
+        "features/checkpoints/watching.py",
+        "features/checkpoints/footprints/descriptors.py",
+        "features/checkpoints/footprints/contents.py",
+        "features/checkpoints/footprints/file_events.py",
+        "features/checkpoints/footprints/paths.py",
+        "features/checkpoints/footprints/sqlite_logs.py",
+        "features/checkpoints/footprints/task_files.py",
+        "features/checkpoints/footprints/sqlite_attachments.py",
     ),
     "preloading, which forks real interpreters": (
-        "raylet/workers/library_server.py", "raylet/workers/library_servers.py", "raylet/leasing/preloading.py",
+        "raylet/workers/library_server.py",
+        "raylet/workers/library_servers.py",
+        "raylet/leasing/preloading.py",
     ),
     "debugging tools": (
-        "api/display/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py",
-        "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py", "raylet/admin/spy.py",
+        "api/display/trace_files.py",
+        "raylet/session/log_folder.py",
+        "raylet/admin/stacks.py",
+        "worker/diagnostics/debugging.py",
+        "worker/diagnostics/stacks.py",
+        "raylet/admin/spy.py",
     ),
-}  # fmt: skip
+}
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
-    "checkpoints/lifetimes.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
-    "checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
-    "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
+    "features/checkpoints/lifetimes.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
+    "features/checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
+    "features/checkpoints/fingerprint.py": {
+        "threading.Lock",
+        "threading.RLock",
+        "threading.local",
+    },  # types in users' values
     "raylet/workers/fork_server.py": {"os.sched_getaffinity"},  # only for imports, which a simulation does not make
-    "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
-    "api/startup/init_types.py": {"os.path.abspath"},  # for a real node process
+    "owner/shell/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
+    "driver/init_types.py": {"os.path.abspath"},  # for a real node process
     "api/timeline.py": {"open"},  # the user's own file
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
-    "durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
+    "features/durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
     "api/display/output.py": {"os.get_terminal_size"},  # only for a real terminal
-    "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
+    "raylet/session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
-    "wire/termination.py": {"os.ftruncate"},  # if it owns the interpreter
-    "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
-    "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
+    "base/wire/termination.py": {"os.ftruncate"},  # if it owns the interpreter
+    "base/wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
+    "owner/shell/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset", "os.makedirs"},  # runtime environments
     # These are used only if the process owns the interpreter.
-    "worker/runtime/interrupts.py": {"global", "_thread.interrupt_main", "time.sleep"},
+    "owner/shell/runtime/interrupts.py": {"global", "_thread.interrupt_main", "time.sleep"},
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
-    "serialization/package_versions.py": {"open", "os.listdir"},  # all simulated processes share the packages
-    "serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
-    "serialization/codec.py": {"global"},  # facts about numpy, which are the same for all
-    "serialization/sources.py": {"os.path.exists"},  # source files, which are real
+    "base/serialization/package_versions.py": {"open", "os.listdir"},  # all simulated processes share the packages
+    "base/serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
+    "base/serialization/codec.py": {"global"},  # facts about numpy, which are the same for all
+    "base/serialization/sources.py": {"os.path.exists"},  # source files, which are real
 }
 
 
@@ -121,8 +152,8 @@ def direct_uses(source: str) -> dict[str, int]:
                 names[alias.asname or top] = alias.name if alias.asname else top
         elif isinstance(node, ast.ImportFrom):
             names.update({alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names})
-            if node.module == "ftray.system":
-                found["from ftray.system import"] = node.lineno
+            if node.module == "ftray.base.system":
+                found["from ftray.base.system import"] = node.lineno
     for node in nodes:
         if isinstance(node, ast.Global):
             found["global"] = node.lineno
@@ -199,7 +230,7 @@ def test_every_exception_is_still_needed() -> None:
         ("from threading import Lock as L\nL()", ["threading.Lock"]),
         ("import os.path\nos.path.exists('x')", ["os.path.exists"]),
         ("def f():\n import select\n select.poll().poll()", ["select.poll"]),
-        ("from ftray.system import sleep", ["from ftray.system import"]),
+        ("from ftray.base.system import sleep", ["from ftray.base.system import"]),
         ("def f():\n global x", ["global"]),
         ("open('x')", ["open"]),
         ("import os, queue, socket\ndef f(s: socket.socket): os.O_RDWR, queue.Empty, os.environ.get('x')", []),

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
+from ftray.base.wire import messages as m
 from ftray.gcs.state.commands import ActorOutOfScope, KillActor, RegisterActor
 from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind
-from ftray.wire import messages as m
 
 pytestmark = pytest.mark.heavy
 

@@ -7,10 +7,10 @@ import random
 
 import pytest
 
+from ftray.base.wire.archive import FILE_BYTES_MAX, FILES_MAX, NODE_BYTES_MAX, Piece, Update
+from ftray.base.wire.metrics import PACKED, Sample
 from ftray.raylet.admin.archive_store import ArchiveStore, LogTails
-from ftray.session.log_folder import chunk_of_copy, read_chunk
-from ftray.wire.archive import FILE_BYTES_MAX, FILES_MAX, NODE_BYTES_MAX, Piece, Update
-from ftray.wire.metrics import PACKED, Sample
+from ftray.raylet.session.log_folder import chunk_of_copy, read_chunk
 
 OUT = "worker-1.out"
 

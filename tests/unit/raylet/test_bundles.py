@@ -6,15 +6,15 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from ftray.base.ids import group_resource
+from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 from ftray.gcs.state.commands import BundlesPrepared, BundlesRefused
 from ftray.gcs.state.tables import Code, Result
-from ftray.ids import group_resource
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.placement_groups import RETRY_MS, PlacementGroups
-from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleToken
-from ftray.scheduling.leases import DedicatedGrant, LeaseScheduler
-from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
+from ftray.raylet.scheduling.bundles import PREPARE_WAIT_MS, BundleToken
+from ftray.raylet.scheduling.leases import DedicatedGrant, LeaseScheduler
 
 GROUP = b"g" * 16
 NODE = b"n" * 16

@@ -10,9 +10,9 @@ import pytest
 from support.processes import freeze
 from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool
 
+from ftray.base.wire.messages import ToolQuery
 from ftray.gcs.state.commands import DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
-from ftray.wire.messages import ToolQuery
 
 pytestmark = pytest.mark.heavy
 

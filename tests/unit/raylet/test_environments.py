@@ -15,12 +15,12 @@ import msgspec
 import pytest
 from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
+from ftray.base.ids import content_hash
+from ftray.base.wire import messages as m
 from ftray.gcs.state.commands import KvPut, RegisterActor
 from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import ActorState
-from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
-from ftray.wire import messages as m
 
 
 @pytest.fixture(scope="module")

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from ftray.base.wire.node_messages import FindObjects, GetNodeLoad, SequencedMessage
+from ftray.base.wire.pending import PendingRequests
+from ftray.base.wire.router import Router
 from ftray.exceptions import ProtocolError
 from ftray.raylet.base.events import Debounced, Periodic
 from ftray.raylet.cluster.peer_queries import PeerQueries
-from ftray.wire.node_messages import FindObjects, GetNodeLoad, SequencedMessage
-from ftray.wire.pending import PendingRequests
-from ftray.wire.router import Router
 
 
 def test_a_router_has_one_handler_for_a_type_and_refuses_other_types():

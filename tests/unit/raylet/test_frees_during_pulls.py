@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from support.pulling_node import OBJECT, SIZE, THERE, Node, in_node, node_fixture  # noqa: F401
 
+from ftray.base.wire.messages import ReleaseObjects
+from ftray.base.wire.node_messages import CopiesFreed
+from ftray.base.wire.store_messages import RemoteLocation
 from ftray.raylet.objects.transfers import Fetched
-from ftray.wire.messages import ReleaseObjects
-from ftray.wire.node_messages import CopiesFreed
-from ftray.wire.store_messages import RemoteLocation
 
 OWNER = b"owner"
 

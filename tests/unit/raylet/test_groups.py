@@ -5,11 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from ftray.base.wire.group_messages import BundlesHeld, PrepareBundles, ReturnBundles
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.placement_groups import PlacementGroups
-from ftray.scheduling.leases import LeaseScheduler
-from ftray.wire.group_messages import BundlesHeld, PrepareBundles, ReturnBundles
+from ftray.raylet.scheduling.leases import LeaseScheduler
 
 GROUP = b"g" * 16
 

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
+from ftray.base.wire import messages as m
 from ftray.raylet.base.clients import Client, Clients, Job
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.worker_setup import WorkerSetups
+from ftray.raylet.scheduling.leases import LeaseScheduler
+from ftray.raylet.session.gpus import NO_GPUS
 from ftray.raylet.workers.pool import State, WorkerPool
-from ftray.scheduling.leases import LeaseScheduler
-from ftray.session.gpus import NO_GPUS
-from ftray.wire import messages as m
 
 JOB = b"job_"
 WORKER = b"w" * 16

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from support.wire_hosts import install_clock
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.log_files import RotatedFile
 from ftray.raylet.base.logs import (
     DRIVER_BACKLOG_BYTES_MAX,
@@ -24,7 +25,6 @@ from ftray.raylet.base.logs import (
     WorkerLogs,
     shown,
 )
-from ftray.wire.reactor import Reactor
 
 
 def test_lines_are_whole_and_named() -> None:

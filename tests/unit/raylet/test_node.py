@@ -16,11 +16,11 @@ import msgspec
 import pytest
 from support.raylet_node import Driver, NodeProcess, Peer, Tool, wait_gone
 
-from ftray.config import Config
-from ftray.session import folders as session
-from ftray.wire import messages as m
-from ftray.wire.handshake import ROLE_CLIENT, ROLE_TOOL
-from ftray.wire.store_messages import DISK_FULL, IN_FILE
+from ftray.base.config import Config
+from ftray.base.wire import messages as m
+from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_TOOL
+from ftray.base.wire.store_messages import DISK_FULL, IN_FILE
+from ftray.raylet.session import folders as session
 
 pytestmark = pytest.mark.heavy
 

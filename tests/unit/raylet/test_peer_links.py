@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import MagicMock
 
-from ftray.config import Config
+from ftray.base.config import Config
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 
 OTHER = b"o" * 16

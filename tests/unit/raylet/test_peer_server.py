@@ -10,11 +10,11 @@ from unittest.mock import MagicMock
 import pytest
 from support.raylet_node import Driver, NodeProcess, Peer
 
+from ftray.base.wire import messages as m
+from ftray.base.wire import node_messages as n
+from ftray.base.wire.handshake import ROLE_RAYLET
+from ftray.base.wire.reactor import Link
 from ftray.raylet.cluster.peer_server import PeerServer
-from ftray.wire import messages as m
-from ftray.wire import node_messages as n
-from ftray.wire.handshake import ROLE_RAYLET
-from ftray.wire.reactor import Link
 
 OTHER = os.urandom(16)
 CLIENT = os.urandom(16)

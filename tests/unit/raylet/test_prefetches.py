@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from ftray.base.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 from ftray.raylet.objects.prefetches import Prefetches
-from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 
 HERE = b"h" * 16
 THERE = b"t" * 16

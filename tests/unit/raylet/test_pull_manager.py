@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from support.pulling_node import HERE, OBJECT, SIZE, THERE, THIRD, Node, in_node, node_fixture  # noqa: F401
 
+from ftray.base.wire.messages import CreateObject, ObjectsPinned, PinObjects, ReleaseObjects, SealObject
+from ftray.base.wire.store_messages import RemoteLocation
 from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source
 from ftray.store.broadcast import BROADCAST_BYTES
-from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, ReleaseObjects, SealObject
-from ftray.wire.store_messages import RemoteLocation
 
 
 @in_node

@@ -10,11 +10,11 @@ import pytest
 import trio
 from support.wire_hosts import make_reactor
 
+from ftray.base.wire import loop
+from ftray.base.wire.reactor import Reactor
+from ftray.base.wire.threads import NoThreadError
 from ftray.raylet.base import services as services_module
 from ftray.raylet.base.services import Services
-from ftray.wire import loop
-from ftray.wire.reactor import Reactor
-from ftray.wire.threads import NoThreadError
 
 
 @pytest.fixture

@@ -16,11 +16,11 @@ import trio
 from support.service_thread import ServiceThread
 from support.wire_hosts import make_reactor
 
-from ftray import system
+from ftray.base import system
 from ftray.raylet.base import services
 from ftray.raylet.objects import spill_files
 from ftray.raylet.objects.spill_files import Done, SpillFiles
-from ftray.session import folders
+from ftray.raylet.session import folders
 from ftray.store.arena import Arena
 from ftray.store.records import Job
 from ftray.store.spill_io import (

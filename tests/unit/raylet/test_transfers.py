@@ -18,16 +18,16 @@ from support.processes import wait_until
 from support.service_thread import ServiceThread
 from xxhash import xxh3_64_intdigest
 
-from ftray import system
-from ftray.config import Config
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.base.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
+from ftray.base.wire.reactor import Reactor
 from ftray.raylet.objects import transfers
 from ftray.raylet.objects.chunk_protocol import ANSWER, CHUNK, ELSEWHERE, PRESENT, RECEIVED, REQUEST, SHARED
 from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, ArenaAddress
-from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
-from ftray.wire.reactor import Reactor
 
 TOKEN = b"token" * 8
 SIZE = 3_500_000

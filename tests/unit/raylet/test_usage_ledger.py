@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ftray.base.wire.messages import ReportUsage, TaskUsage
 from ftray.raylet.admin import usage_ledger
 from ftray.raylet.admin.usage_ledger import UsageLedger
-from ftray.wire.messages import ReportUsage, TaskUsage
 
 ALL = frozenset()
 

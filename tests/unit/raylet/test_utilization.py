@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftray.raylet.admin.utilization import Counters
-from ftray.session.gpu_load import open_reader
+from ftray.raylet.session.gpu_load import open_reader
 
 
 def test_each_byte_of_a_disk_or_network_counts_once():

@@ -1,4 +1,4 @@
-"""One contract for the real kernel and the simulated one, through `ftray.system`.
+"""One contract for the real kernel and the simulated one, through `ftray.base.system`.
 
 Each test runs twice, in a forked process. The run on Linux shows that the expectation is right, and the simulated run
 that the simulator meets it. Tests wait for events, never for time to pass.
@@ -20,7 +20,7 @@ from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 import pytest
 import trio
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.cluster.isolation import isolated
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import signal
 
-from ftray import atomic_files, system
+from ftray.base import atomic_files, system
 from ftray.sim.cluster.isolation import isolated
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network

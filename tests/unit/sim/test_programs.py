@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from support.plants.sim_plants import program
 
 import ftray
+from ftray.base.user_input.files import Document
 from ftray.chaos.programs import Program, Shape, render
 from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
 from ftray.cli.sim import command
@@ -21,7 +22,6 @@ from ftray.sim import batch, input_files
 from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster import search as program_search
 from ftray.sim.cluster.scenario import Choices, Fault, Layout, Scenario, draw_scenario
-from ftray.user_input.files import Document
 
 pytestmark = pytest.mark.heavy
 

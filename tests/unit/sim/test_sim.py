@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from ftray.config import Config
+from ftray.base.config import Config
+from ftray.base.wire.messages import NodeFenced
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, Record
 from ftray.gcs.state.commands import KvDelete
@@ -22,7 +23,6 @@ from ftray.sim.heads.world import Options, World
 from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
-from ftray.wire.messages import NodeFenced
 
 PATH = Path("/gcs/journal")
 CLUSTER = b"C" * 16

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ftray.serialization.memory import private_view
+from ftray.base.serialization.memory import private_view
 from ftray.store import arena_locks
 from ftray.store.arena import Arena
 from ftray.store.arena_locks import find_lock, presence_range, unlocked_ranges

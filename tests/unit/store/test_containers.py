@@ -9,11 +9,11 @@ import random
 
 import pytest
 
+from ftray.base.wire.store_messages import SLICE_TRIMMED
 from ftray.store.containers import Trim, container_bytes, parts_of, read_pinned, trim_file
 from ftray.store.records import UNSEALED, Created
 from ftray.store.spill_io import SpillDamagedError
 from ftray.store.table import ObjectTable
-from ftray.wire.store_messages import SLICE_TRIMMED
 
 SLICES = [b"first", b"", b"x" * 70_000, b"last"]
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ftray.serialization.memory import private_view
+from ftray.base.serialization.memory import private_view
 from ftray.store.arena import Arena
 
 DATA = bytes(range(251)) * 80
@@ -46,8 +46,8 @@ def test_other_memory_has_no_private_view(arena: Arena) -> None:
 def test_plain_values_import_no_data_library() -> None:
     program = """
 import sys
-from ftray.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, serialize
 deserialize(serialize({"a": range(3), "b": lambda: 1}).to_bytes())
-assert not {"torch", "polars", "pyarrow", "numpy", "ftray.serialization.memory"} & set(sys.modules)
+assert not {"torch", "polars", "pyarrow", "numpy", "ftray.base.serialization.memory"} & set(sys.modules)
 """
     subprocess.run([sys.executable, "-c", program], check=True)

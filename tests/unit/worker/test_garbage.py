@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.worker.submission.garbage import Waits
+from ftray.owner.shell.submission.garbage import Waits
 
 
 def requests(waiting, running, until_ms=30_000):

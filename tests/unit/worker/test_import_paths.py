@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftray.base.wire.handshake import PYTHON_MINOR
 from ftray.exceptions import FtrayError
-from ftray.wire.handshake import PYTHON_MINOR
-from ftray.worker.rpc.import_paths import LENGTH_BYTES, STAMP, JobFinder, Stamp, merged, unstamped
+from ftray.owner.shell.rpc.import_paths import LENGTH_BYTES, STAMP, JobFinder, Stamp, merged, unstamped
 
 BASE = ["/zip", "/lib", "/site"]
 

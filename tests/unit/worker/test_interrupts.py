@@ -19,15 +19,15 @@ from unittest.mock import MagicMock
 import pytest
 import trio
 
-from ftray import system
 from ftray.api import objects
-from ftray.serialization.codec import deserialize, serialize
-from ftray.serialization.errors import error_payload, load_task_error
-from ftray.wire.signals import CANCEL_SIGNAL
+from ftray.base import system
+from ftray.base.serialization.codec import deserialize, serialize
+from ftray.base.serialization.errors import error_payload, load_task_error
+from ftray.base.wire.signals import CANCEL_SIGNAL
+from ftray.owner.shell.runtime import interrupts
+from ftray.owner.shell.runtime.interrupts import interruptible
+from ftray.owner.shell.runtime.waiting import Waiter, block
 from ftray.worker.execution.task_interrupts import FTRAY_MODULES, TaskInterrupts
-from ftray.worker.runtime import interrupts
-from ftray.worker.runtime.interrupts import interruptible
-from ftray.worker.runtime.waiting import Waiter, block
 
 
 class MainThread:
@@ -77,7 +77,7 @@ def test_every_module_that_is_named_by_a_string_exists() -> None:
 
 
 def test_a_handler_is_deferred_in_a_module_that_only_shares_a_last_name_with_a_caller() -> None:
-    for name, inside in (("ftray.gcs.codec", True), ("ftray.serialization.codec", False)):
+    for name, inside in (("ftray.gcs.codec", True), ("ftray.base.serialization.codec", False)):
         frame: Any = SimpleNamespace(f_code=None, f_globals={"__name__": name}, f_back=None)
         assert interrupts._inside_runtime(frame) is inside
 

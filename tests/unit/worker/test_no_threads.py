@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from ftray import system
 from ftray.api.display.output import OutputPrinter
-from ftray.wire.messages import LogLines
+from ftray.base import system
+from ftray.base.wire.messages import LogLines
+from ftray.owner.shell.runtime.callbacks import Callbacks
+from ftray.owner.shell.runtime.threads import until_started
 from ftray.worker.execution.shutdown import Shutdown
-from ftray.worker.runtime.callbacks import Callbacks
-from ftray.worker.runtime.threads import until_started
 
 
 @pytest.fixture

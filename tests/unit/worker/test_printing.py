@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.worker.execution.printing import (
     MARK_EVERY_S,
     MARKER,
@@ -15,7 +16,6 @@ from ftray.worker.execution.printing import (
     TaskStream,
     actor_display_name,
 )
-from ftray.worker.runtime.context import TaskContext, current_task
 
 
 class Written:

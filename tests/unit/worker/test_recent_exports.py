@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.worker.rpc.function_table import PERMANENT_BYTES, RELEASE_BYTES, HeldCode, RecentExports
+from ftray.owner.shell.rpc.function_table import PERMANENT_BYTES, RELEASE_BYTES, HeldCode, RecentExports
 
 
 def test_the_oldest_exports_are_evicted_and_the_newest_is_always_kept():

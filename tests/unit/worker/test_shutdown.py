@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from ftray.owner.shell.runtime.waiting import wait_events
 from ftray.worker.execution.shutdown import EXIT_SIGNAL, Shutdown
-from ftray.worker.runtime.waiting import wait_events
 
 
 def test_a_second_signal_during_the_exit_leaves_the_reactor_to_its_new_reader():

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from ftray import system
 from ftray.api.lifecycle import PRELOADED
-from ftray.config import Config
+from ftray.base import system
+from ftray.base.config import Config
+from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.assembly import assemble
-from ftray.worker.runtime.state import Runtime
 
 SLOW = {"asyncio", "difflib", "zipfile"}
 """Modules of which each takes milliseconds, and that hardly any program needs before its first result."""
@@ -24,7 +24,7 @@ WITH_TRIO = {"shutil", "ssl", "trio", "urllib.parse"}
     ("process", "modules", "absent"),
     [
         ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | WITH_TRIO | LATER),
-        ("the program", ", ".join((*PRELOADED, "ftray.api.startup.joining")), SLOW | WITH_TRIO),
+        ("the program", ", ".join((*PRELOADED, "ftray.driver.joining")), SLOW | WITH_TRIO),
         ("a worker", "ftray.worker.main", SLOW),
         ("the node, until it forks the fork server", "ftray.raylet.main, ftray.raylet.node", SLOW),
     ],

@@ -9,8 +9,8 @@ import pytest
 from support.processes import wait_until
 from support.wire_hosts import make_reactor
 
-from ftray.wire.wakeup import Wakeup
-from ftray.worker.runtime.waiting import Waiter, block
+from ftray.base.wire.wakeup import Wakeup
+from ftray.owner.shell.runtime.waiting import Waiter, block
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EBADF, "Bad file descriptor"), ValueError("closed epoll object")])

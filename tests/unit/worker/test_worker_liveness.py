@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from ftray.ownership.failure_detector import ProcessStatus
-from ftray.wire.messages import CheckLiveness, LivenessReply
-from ftray.worker.rpc.liveness import Liveness
+from ftray.base.wire.messages import CheckLiveness, LivenessReply
+from ftray.owner.references.failure_detector import ProcessStatus
+from ftray.owner.shell.rpc.liveness import Liveness
 
 PEER = b"p" * 16
 FIRST = "unix:/first"

@@ -6,9 +6,9 @@ import gc
 from typing import Any, NoReturn
 
 import ftray
+from ftray.base.wire.filters import LIMIT_MAX
 from ftray.compat import resources
 from ftray.compat.raylibs import process
-from ftray.wire.filters import LIMIT_MAX
 
 UNIT_BYTES = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9}
 

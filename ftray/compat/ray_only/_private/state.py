@@ -8,10 +8,10 @@ import ftray
 from ftray.api.context import get_node_ip_address
 from ftray.api.placement_groups import PlacementGroup, placement_group_table
 from ftray.api.timeline import timeline
+from ftray.base.wire.filters import LIMIT_MAX
 from ftray.compat.raylibs import cluster
 from ftray.compat.raylibs.cluster import actors, nodes, total_resources_per_node
 from ftray.compat.resources import available_resources, available_resources_per_node, cluster_resources
-from ftray.wire.filters import LIMIT_MAX
 
 __all__ = [
     "GlobalState", "actors", "available_resources", "available_resources_per_node", "cluster_resources",

@@ -6,8 +6,8 @@ import os
 
 import ftray
 from ftray.compat.substitutes.common_utils import *  # noqa: F403
-from ftray.session import machine
-from ftray.session.folders import default_root
+from ftray.raylet.session import machine
+from ftray.raylet.session.folders import default_root
 
 INT32_MAX = 2**31 - 1
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from ftray.base.ids import BUNDLE
 from ftray.gcs.state.tables import Strategy
-from ftray.ids import BUNDLE
 
 __all__ = ["VALID_PLACEMENT_GROUP_STRATEGIES", "_valid_resource_shape"]
 

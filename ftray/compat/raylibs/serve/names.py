@@ -10,7 +10,7 @@ from ftray.api.generators import ObjectRefGenerator
 from ftray.compat.raylibs import helpers
 from ftray.compat.raylibs.private_names import add
 from ftray.compat.raylibs.serve import commands, placement, replica_grpc, step_functions, streams
-from ftray.worker.objects.refs import ObjectRef
+from ftray.owner.shell.objects.refs import ObjectRef
 
 PACKAGE: dict[str, Any] = {"__path__": []}
 

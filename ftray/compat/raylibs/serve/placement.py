@@ -17,8 +17,8 @@ from typing import Any
 
 from ftray.api.placement_groups import checked_request
 from ftray.api.strategies import rules_of_selector
+from ftray.base.wire.placement import NODE_ID_LABELS
 from ftray.compat.raylibs import cluster
-from ftray.wire.placement import NODE_ID_LABELS
 
 IMPLICIT_RESOURCE_PREFIX = "node:__internal_implicit_resource_"
 

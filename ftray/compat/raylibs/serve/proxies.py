@@ -15,8 +15,8 @@ from typing import Any
 import ftray
 from ftray.api.actor_handles import ActorHandle
 from ftray.compat.raylibs import cluster
-from ftray.tasks.actor_calls import ALIVE, DEAD
-from ftray.worker.objects.refs import unreported
+from ftray.owner.shell.objects.refs import unreported
+from ftray.owner.tasks.actor_calls import ALIVE, DEAD
 
 NAMESPACE = "serve"
 

@@ -23,7 +23,7 @@ HOST = "replica.ftray.invalid"
 
 @cache
 def _credentials(token: bytes) -> tuple[bytes, bytes, bytes]:
-    from ftray.admin.certificates import derived_from
+    from ftray.operations.admin.certificates import derived_from
 
     return derived_from(token, HOST)
 

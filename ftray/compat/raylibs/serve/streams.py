@@ -1,6 +1,6 @@
 """Private methods of references and generators, with which Serve gets a response's reference before its value exists.
 
-Role: shell around `worker/submission/streams.py`.
+Role: shell around `owner/shell/submission/streams.py`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any
 
 from ftray.api.generators import ObjectRefGenerator
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.runtime.coroutines import waker
+from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.owner.shell.runtime.coroutines import waker
 
 
 def get_next_ref_n(generator: ObjectRefGenerator[Any], num_refs: int) -> list[ObjectRef[Any]]:

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ftray.owner.shell.runtime.context import current_task
+from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.user.records import Moment, Usage
-from ftray.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push, WorkerState
-from ftray.worker.runtime.context import current_task
-from ftray.worker.runtime.observer import TaskObserver
 
 CALL_MS = (0.1, 1.5, 1.5, 4.0)
 """How long calls take in a seed. If they took no time, a worker would send all replies of a batch together, and no

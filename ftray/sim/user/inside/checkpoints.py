@@ -10,9 +10,9 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from ftray.base.requirements import hide_credentials
 from ftray.exceptions import CheckpointError
-from ftray.requirements import hide_credentials
-from ftray.session import checkpoint_copies
+from ftray.raylet.session import checkpoint_copies
 from ftray.sim.kernel.descriptors import Inode
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.user.inside.folder import Folder

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
 

@@ -17,10 +17,10 @@ import sys
 import traceback
 from typing import Any
 
-from ftray import system
+from ftray.base import system
+from ftray.base.serialization.codec import dump_inband
 from ftray.chaos.evidence.own_code import is_users
 from ftray.exceptions import ObjectReconstructionFailedMaxAttemptsExceededError
-from ftray.serialization.codec import dump_inband
 from ftray.sim.kernel.scheduler import running
 from ftray.sim.user.inside.threads import join_at_exit
 from ftray.sim.user.records import Program

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from ftray import system
 from ftray.api import lifecycle
+from ftray.base import system
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.user.inside.modules import Imports

@@ -39,7 +39,7 @@ from ftray.chaos.verdicts.facts import Fact, settled
 from ftray.chaos.verdicts.observation import Content, Observation, content_of, log_of
 from ftray.chaos.verdicts.repeats import RepeatComparer
 from ftray.exceptions import FtrayError
-from ftray.session import checkpoint_copies
+from ftray.raylet.session import checkpoint_copies
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.cluster.scenario import Layout

@@ -15,7 +15,7 @@ import socket
 import sys
 import tempfile
 
-from ftray import system
+from ftray.base import system
 from ftray.chaos.record import INTERNAL_ERROR
 from ftray.chaos.verdicts.observation import Observation
 from ftray.sim.user.interpreters import receive, send

@@ -15,14 +15,14 @@ import signal
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftray import system
 from ftray.api import lifecycle
-from ftray.api.startup import joining, packaging
-from ftray.api.startup.init_arguments import check_environment, check_new_node, node_spec
+from ftray.base import system
+from ftray.base.wire.domains import MARKET_LABEL, SPOT
+from ftray.driver import joining, packaging
+from ftray.driver.init_arguments import check_environment, check_new_node, node_spec
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.user.records import Order
-from ftray.wire.domains import MARKET_LABEL, SPOT
 
 NODES = 2
 NUM_CPUS = 4

@@ -25,7 +25,7 @@ NAMES = {
     "fcntl": "flock lockf",
     "uuid": "uuid4",
 }
-_KEPT = ("posix", "_thread", "_signal", "ftray.system")
+_KEPT = ("posix", "_thread", "_signal", "ftray.base.system")
 
 
 class StandIn:

@@ -16,7 +16,7 @@ import threading
 import traceback
 from typing import Any, NoReturn
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel import threads
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import KernelThread, running

@@ -26,13 +26,13 @@ from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.verdicts.diagnosis import Callee, Hit
 from ftray.exceptions import ActorDiedError, WorkerCrashedError
+from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import sleep
 from ftray.sim.user.inside.calls import Call, Calls
 from ftray.sim.user.records import Moment, Trigger
-from ftray.tasks.records import TaskRecord
 
 DRAIN_DEADLINE = 5
 """Selects the injector's longest deadline."""

@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from ftray import system
+from ftray.base import system
 from ftray.sim.kernel.descriptors import os_error
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import Scheduler, running, sleep

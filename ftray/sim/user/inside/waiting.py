@@ -15,16 +15,16 @@ from types import FrameType
 from typing import Any
 
 from ftray.chaos.evidence.own_code import is_users
-from ftray.ownership.objects import PENDING
+from ftray.owner.references.objects import PENDING
+from ftray.owner.shell.runtime.waiting import block
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Process
 from ftray.sim.user.inside.calls import Calls
-from ftray.worker.runtime.waiting import block
 
 FRAMES_MAX = 6
 STACKS_MAX = 8
 WAITS_MAX = 4
-_RUNTIME = ("ftray.wire.", "ftray.worker.", "ftray.raylet.", "ftray.durable.", "ftray.succession.", "ftray.memory.")
+_RUNTIME = ("ftray.base.wire.", "ftray.owner.", "ftray.worker.", "ftray.raylet.", "ftray.features.")
 
 
 def frames_from(frame: FrameType | None) -> list[FrameType]:

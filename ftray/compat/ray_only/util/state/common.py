@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from ftray.admin.state import LIMIT as DEFAULT_LIMIT
+from ftray.operations.admin.state import LIMIT as DEFAULT_LIMIT
 from ftray.util.state.api import TIMEOUT_S as DEFAULT_RPC_TIMEOUT
 from ftray.util.state.api import Filters
 

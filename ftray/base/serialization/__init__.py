@@ -1,0 +1,1 @@
+"""Converts values, functions, classes and exceptions to bytes and back."""

@@ -1,0 +1,57 @@
+"""Calls the program's signal handlers, and recognises their exceptions.
+
+Role: shell. `owner/shell/runtime/interrupts.py` decides when a handler is deferred. This part is in a lower layer
+because the code that waits runs deferred handlers, and the code that unpickles must not take their exceptions for its
+own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Any, TypeVar
+
+from ftray.base import system
+
+F = TypeVar("F", bound=Callable[..., Any])
+Handler = Callable[[int, FrameType | None], Any]
+
+deferred: dict[int, Handler] = {}
+"""The signals that wait for a safe point of the main thread, each with the handler that it had when it arrived."""
+_uninterrupted_codes: set[CodeType] = set()
+
+
+def in_main_thread() -> bool:
+    return system.owns_interpreter and system.get_ident() == system.main_thread().ident
+
+
+def run_handler(handler: Handler, signum: int, frame: FrameType | None) -> Any:
+    return handler(signum, frame)
+
+
+def uninterrupted(function: F) -> F:
+    """Marks a short function during which signal handlers and a task's cancellation are deferred."""
+    _uninterrupted_codes.add(function.__code__)
+    return function
+
+
+def is_uninterrupted(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code not in _uninterrupted_codes:
+        frame = frame.f_back
+    return frame is not None
+
+
+def run_deferred(frame: FrameType | None) -> None:
+    """Runs the deferred handlers if this is the main thread, which is at a safe point. Propagates their exceptions."""
+    if in_main_thread():
+        for signum in list(deferred):
+            if (handler := deferred.pop(signum, None)) is not None:  # A nested call may have run it.
+                run_handler(handler, signum, frame)
+
+
+def raised_by_handler(error: BaseException) -> bool:
+    """Whether the exception comes from one of the program's signal handlers."""
+    entry = object.__getattribute__(error, "__traceback__")  # A user's class may override attribute access.
+    while entry is not None and entry.tb_frame.f_code is not run_handler.__code__:
+        entry = entry.tb_next
+    return entry is not None or issubclass(type(error), KeyboardInterrupt)  # asyncio and trio raise that themselves

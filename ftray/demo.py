@@ -1,0 +1,8 @@
+"""`python -m ftray.demo`. The demonstration itself is in `chaos/demo/`."""
+
+from __future__ import annotations
+
+from ftray.chaos.demo.command import main
+
+if __name__ == "__main__":
+    main()

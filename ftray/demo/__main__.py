@@ -1,8 +1,0 @@
-"""`python -m ftray.demo`."""
-
-from __future__ import annotations
-
-from ftray.demo.command import main
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,139 @@
+"""The parts of footprints that need the API: the identity of actors, and the probes that look at files on nodes.
+
+Role: shell; the functions block, and are not called under the lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import msgspec
+
+from ftray.api.calls.actor_facts import HandleFacts
+from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.base import system
+from ftray.features.checkpoints.api.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
+from ftray.features.checkpoints.footprints.checks import FootprintChecks, has_uploads
+from ftray.features.checkpoints.footprints.contents import status_of
+from ftray.features.checkpoints.footprints.paths import Roots
+from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status
+from ftray.features.checkpoints.ledger import Site
+from ftray.features.checkpoints.session import checkpoints_of
+from ftray.gcs.state.namespaces import ACTOR_RESTORES
+from ftray.gcs.state.tables import ActorState
+from ftray.owner.shell.core import Core, get_core
+from ftray.owner.tasks.records import TaskRecord
+
+ACTORS_MAX = 10_000
+"""The most actors whose descriptions a worker remembers."""
+
+Follow = Callable[[TaskRecord], None]
+
+
+def on_actor_call(core: Core, actor_id: bytes, facts: HandleFacts, method: str) -> Follow | None:
+    """Adds the actor to the running task's footprint before a call of a method that is not declared read-only. This may
+    block and be interrupted. Returns what is to be given the call once it is submitted, under the lock."""
+    tracer = checkpoints_of(core).tracer
+    trace = tracer.current()
+    if trace is None or method == "__ftray_ready__":
+        return None
+    if (actor := tracer.actors.get(actor_id)) is None:
+        if len(tracer.actors) >= ACTORS_MAX:
+            tracer.actors.clear()
+        actor = tracer.actors[actor_id] = _describe(core, actor_id, facts)
+    with core.runtime.lock:
+        if actor_id not in trace.actor_ids:
+            trace.actor_ids.add(actor_id)
+            trace.add(Footprint(actors=(actor,)))
+        if actor.durable and not trace.is_private(actor):
+            return partial(trace.follow, may_write=lambda: True)
+    return None
+
+
+def _describe(core: Core, actor_id: bytes, facts: HandleFacts) -> Actor:
+    record = ask_gcs(core, LOOKING, core.gcs.actor, actor_id)
+    if record is None:  # Its creator has not registered it yet, so it has no name.
+        return Actor(actor_id, facts.class_name, facts.durable)
+    return Actor(
+        actor_id,
+        facts.class_name,
+        facts.durable,
+        name=record.name,
+        namespace="" if record.namespace == core.runtime.namespace else record.namespace,
+        detached=record.detached,
+        driver=record.owner_worker_id if record.owner_worker_id == _driver_of(core) else b"",
+        restore=_last_restore(core, actor_id) if facts.durable else b"",
+    )
+
+
+def _driver_of(core: Core) -> bytes:
+    job = checkpoints_of(core).job
+    assert job is not None
+    return job.driver.worker_id
+
+
+def _last_restore(core: Core, actor_id: bytes) -> bytes:
+    return bytes(ask_gcs(core, LOOKING, core.gcs.read_kv, ACTOR_RESTORES, actor_id) or b"")
+
+
+def examine_files(files: bytes) -> bytes:
+    """The `Status` of each of the encoded files on this node. Runs as a task."""
+    core = get_core()
+    roots = checkpoints_of(core).tracer.roots or Roots(core.runtime.directory.home)
+    return bytes(status_of(file, roots) for file in msgspec.msgpack.decode(files, type=list[File]))
+
+
+def checks_for(core: Core, make_remote: MakeRemote, site: bytes) -> FootprintChecks:
+    checkpoints = checkpoints_of(core)
+    runtime = core.runtime
+    assert checkpoints.handoff is not None
+    roots = None
+    if runtime.config.watch_checkpoint_files:
+        roots = checkpoints.tracer.roots or Roots(runtime.directory.home)
+    is_uploaded = runtime.is_driver and has_uploads(runtime.environment)
+    cluster = _Cluster(core, make_remote)
+    return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs)
+
+
+class _Cluster:
+    def __init__(self, core: Core, make_remote: MakeRemote) -> None:
+        self._core = core
+        self._make_remote = make_remote
+
+    def why_lost(self, actor: Actor) -> str:
+        """Why a write to the actor may be missing now; empty if it is still there."""
+        core = self._core
+        if actor.name:
+            record = ask_gcs(core, LOOKING, core.gcs.named_actor, actor.namespace or core.runtime.namespace, actor.name)
+        else:
+            record = ask_gcs(core, LOOKING, core.gcs.actor, actor.actor_id)
+        is_alive = record is not None and record.actor_id == actor.actor_id and record.state != ActorState.DEAD
+        if not is_alive or actor.driver not in (b"", _driver_of(core)):
+            return f"the durable actor {actor.shown()} is no longer the one that was written to"
+        if _last_restore(core, actor.actor_id) != actor.restore:
+            return f"the durable actor {actor.shown()} was restored from a backup, which may lack what was written"
+        return ""
+
+    def statuses(self, site: Site, files: list[File]) -> dict[File, Status]:
+        """A file is the same if it is so on a node where its task may run. One that is missing is sought on all."""
+        statuses = dict.fromkeys(files, Status.MISSING)
+        nodes = nodes_for(self._core, site) or [None]
+        self._ask(site, nodes[:1], statuses, below=Status.SAME)
+        self._ask(site, nodes[1:NODES_PROBED_MAX], statuses, below=Status.SAME)
+        self._ask(site, nodes[NODES_PROBED_MAX:], statuses, below=Status.CHANGED)
+        return statuses
+
+    def _ask(self, site: Site, nodes: Sequence[str | None], statuses: dict[File, Status], below: Status) -> None:
+        files = [file for file, status in statuses.items() if status < below]
+        if not files or not nodes:
+            return
+        encoded = msgspec.msgpack.encode(files)
+        if system.owns_interpreter:
+            probes = [start_probe(self._make_remote, examine_files, site, node, encoded) for node in nodes]
+            answers = self._core.objects.get(probes, None)
+        else:
+            answers = [examine_files(encoded)]
+        for answer in answers:
+            for file, status in zip(files, answer, strict=True):
+                statuses[file] = max(statuses[file], Status(status))

@@ -1,0 +1,128 @@
+"""Tells installed packages from the user's own modules by their place, and hashes a package's content.
+
+Role: shell; it reads the real file system. A package counts by the checksums that its installer has recorded, so one
+that is built again under the same version differs. Files that were changed after the installation, and packages without
+checksums, count by content. An editable installation is the user's own code.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from functools import lru_cache
+from glob import escape, glob
+
+from xxhash import xxh3_128
+
+_INSTALLED = frozenset(("site-packages", "dist-packages"))
+_STANDARD = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib"))
+_OURS = os.path.abspath(__file__).rsplit(os.sep, 3)[0] + os.sep
+
+
+def in_site_packages(path: str) -> bool:
+    return not _INSTALLED.isdisjoint(path.split(os.sep))
+
+
+def is_exempt(module: str, path: str) -> bool:
+    """Whether a module is Python's, whose version is in the key, or ftray's, whose upgrade keeps the checkpoints."""
+    if module.partition(".")[0] in sys.stdlib_module_names and not path:
+        return True
+    return path.startswith(_OURS) or (path.startswith(_STANDARD) and not in_site_packages(path))
+
+
+def installed_root(module: str, path: str) -> tuple[str, str] | None:
+    """The name and the folder or file of the installed package that has a module. None for the user's own."""
+    parts = module.split(".")
+    root = path
+    for _ in range(len(parts) + os.path.basename(path).startswith("__init__.")):
+        root = os.path.dirname(root)
+    if not path.startswith(os.path.join(root, parts[0])):  # loaded under a name that is not its path
+        return (module, path) if in_site_packages(path) else None
+    name = module
+    place = path
+    for count in range(1, len(parts) + 1):  # the outermost that is no namespace package
+        folder = os.path.join(root, *parts[:count])
+        if os.path.exists(os.path.join(folder, "__init__.py")):
+            name = ".".join(parts[:count])
+            place = folder
+            break
+    if not in_site_packages(root) and not _records_of(root, os.path.relpath(place, root), stamp(root)):
+        return None
+    return name, place
+
+
+def stamp(path: str) -> tuple[int, int] | None:
+    """Changes when a file is written, or a folder's entries are. uv links one file into many environments, and each
+    new link changes its ctime."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_ctime_ns if found.st_nlink == 1 else found.st_mtime_ns
+
+
+@lru_cache(maxsize=64)
+def _records_in(root: str, _stamp: object) -> dict[str, list[str]]:
+    """The paths of the `RECORD` files in a folder, by the top-level entries that they list."""
+    found: dict[str, list[str]] = {}
+    try:
+        names = sorted(name for name in os.listdir(root) if name.endswith(".dist-info"))
+    except OSError:
+        return found
+    for name in names:
+        record = os.path.join(root, name, "RECORD")
+        for top in {line.partition(",")[0].partition("/")[0] for line in _lines(record)}:
+            found.setdefault(top, []).append(record)
+    return found
+
+
+def _records_of(root: str, relative: str, root_stamp: object) -> list[str]:
+    """Reads all of them only if no distribution has the package's name."""
+    top = relative.partition(os.sep)[0]
+    named = glob(os.path.join(escape(root), f"{escape(top)}-*.dist-info", "RECORD")) if top == relative else []
+    return sorted(named) or _records_in(root, root_stamp).get(top, [])
+
+
+def _lines(path: str) -> list[str]:
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read().splitlines()
+    except OSError:
+        return []
+
+
+def content_digest(name: str, place: str) -> bytes:
+    """The hash of a package that `installed_root` has named. Raises OSError."""
+    root = place
+    for _ in name.split("."):
+        root = os.path.dirname(root)
+    relative = os.path.relpath(place, root)
+    files: dict[str, str] = {}
+    installed_ns = 0
+    for record in _records_of(root, relative, stamp(root)):
+        rows = [line.rsplit(",", 2) for line in _lines(record)]
+        if any(row[0] == relative or row[0].startswith(relative + "/") for row in rows):
+            installed_ns = max(installed_ns, os.stat(record).st_mtime_ns)
+            files.update((row[0], row[1]) for row in rows if len(row) == 3 and row[1] and _is_content(row[0]))
+    walked = [os.path.join(folder, each) for folder, _, names in os.walk(place) for each in names] or [place]
+    for path in walked:
+        if path.endswith((".py", ".so")):
+            key = path[len(root) + 1 :]
+            if key not in files or os.stat(path).st_mtime_ns > installed_ns:
+                files[key] = _checksum(path)
+    return xxh3_128(ascii(sorted(files.items())).encode()).digest()
+
+
+def _is_content(path: str) -> bool:
+    """Scripts name their interpreter's path, and the metadata says where the package came from."""
+    return not path.startswith("..") and not path.endswith(".pyc") and ".dist-info/" not in path
+
+
+def _checksum(path: str) -> str:
+    """A file's checksum in the form of `RECORD`, so that a file that was only copied or touched does not differ."""
+    from base64 import urlsafe_b64encode
+    from hashlib import file_digest
+
+    with open(path, "rb") as file:
+        return "sha256=" + urlsafe_b64encode(file_digest(file, "sha256").digest()).rstrip(b"=").decode()

@@ -1,0 +1,173 @@
+"""The checkpoint components of one driver or worker: `Core.checkpoints`.
+
+Role: wiring. A driver has them from `init` on. A worker gets them with its first task of such a job, or when it reads a
+stub. Only a driver has the service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+from ftray.base.pickled_names import stable_name
+from ftray.features.checkpoints.bookkeeper import Bookkeeper
+from ftray.features.checkpoints.calls import CheckpointedCalls
+from ftray.features.checkpoints.footprints.traces import Tracer
+from ftray.features.checkpoints.handoff import Handoff
+from ftray.features.checkpoints.identities import Identities, Identity
+from ftray.features.checkpoints.keys import Scope
+from ftray.features.checkpoints.large_values import LargeValues
+from ftray.features.checkpoints.progress_files import ProgressFiles
+from ftray.features.checkpoints.repairs import Repairs
+from ftray.features.checkpoints.requests import Job, Requests
+from ftray.features.checkpoints.service import CheckpointService, Reply
+from ftray.features.checkpoints.spares import Spares
+from ftray.features.checkpoints.store import CheckpointStore
+from ftray.features.checkpoints.stubs import decode_stub
+from ftray.features.checkpoints.verdicts import Probe, Verdicts
+from ftray.features.checkpoints.witness import REPORT_TIMEOUT_S, Source, Witness
+from ftray.owner.shell.core import Core, get_core
+
+
+class Checkpoints:
+    calls: CheckpointedCalls
+    """This and the following exist once `job` is set."""
+    _identities: Identities
+    _first_identities: Identities
+    _repairs: Repairs
+
+    def __init__(self, core: Core) -> None:
+        self.requests = Requests(core.runtime, core.peers, core.objects, self._serve)
+        self.spares = Spares(core.runtime, core.objects)
+        self.large_values = LargeValues(core.runtime, self.requests, self.spares)
+        self.lost_outputs: set[bytes] = set()
+        """The names of the returned files that a check has found missing."""
+        self.tracer = Tracer(core.runtime, core.objects, self.requests, partial(untimed, core))
+        self.job: Job | None = None
+        """None if this process only reads another job's results."""
+        self.scopes: dict[bytes, Scope | None] = {}
+        """The driver's under an empty name, and those of actors by incarnation."""
+        self.witness: Witness | None = None
+        """Made when the first function arrives."""
+        self.exported: set[bytes] = set()
+        """The classes of the actors that report."""
+        self._calls_told: set[tuple[bytes, bytes]] = set()
+        self._bookkeeper: Bookkeeper | None = None
+        self._progress_files: ProgressFiles | None = None
+        self.handoff: Handoff | None = None
+        self._service: CheckpointService | None = None
+
+    def join(
+        self,
+        core: Core,
+        job: Job,
+        hash_value: Callable[[Any], Identity],
+        hash_first: Callable[[Any], Identity],
+        store: CheckpointStore | None = None,
+    ) -> None:
+        """Lets this process submit checkpointed calls. Not under the lock."""
+        runtime = core.runtime
+        tasks = core.task_manager
+        submitter = core.submitter
+        with runtime.lock:
+            if self.job is None:
+                self.handoff = handoff = Handoff(runtime)
+                self._service = None if store is None else CheckpointService(runtime.reactor, handoff, store)
+                self.large_values.own = None if store is None else (job, store)
+                self._progress_files = None if store is None else ProgressFiles(store.directory)
+                core.progress_keeper.files = self._progress_files
+                self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
+                self._first_identities = Identities(runtime, core.objects, handoff, hash_first)
+                if self._service is not None:
+                    records_run = bool(runtime.config.record_checkpoint_runs)
+                    self._bookkeeper = Bookkeeper(runtime.reactor, self._service, records_run)
+                self._repairs = Repairs(runtime, identities, submitter, self.spares)
+                self.calls = CheckpointedCalls(
+                    runtime,
+                    job,
+                    store,
+                    self.requests,
+                    identities,
+                    tasks,
+                    submitter,
+                    handoff,
+                    self.spares,
+                    self._first_identities,
+                    self._bookkeeper,
+                    self._repairs.keep,
+                    self.tracer,
+                )
+                tasks.checkpoints = self.calls
+                self.job = job
+
+    def verdicts(self, function: str, source: Source, passes_on: bool, probe: Probe) -> Verdicts:
+        assert self.handoff is not None
+        return Verdicts(function, source, passes_on, self.requests, self.handoff, probe)
+
+    def tell_call(self, caller: Source, callee: bytes) -> None:
+        """Tells the driver, once, that one source depends on another. Not under the lock."""
+        if (caller.name, callee) not in self._calls_told:
+            self.requests.ask(caller.driver, "call", caller.name, callee, timeout_s=REPORT_TIMEOUT_S)
+            self._calls_told.add((caller.name, callee))
+
+    def _serve(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
+        if operation == "recompute" and self.job is not None:
+            self._repairs.recompute(arguments[0], any(arguments[1:]), self.calls.run, reply)
+        elif operation == "footprint" and self.job is not None:
+            self.calls.on_footprint(*arguments)
+            reply(b"")
+        elif self._bookkeeper is not None:
+            self._bookkeeper.request(operation, arguments, reply)
+        else:
+            reply(None)
+
+    def on_freed(self, object_id: bytes) -> None:
+        """An owned or borrowed object has left the reference table."""
+        if self.job is not None:
+            self._identities.forget(object_id)
+            self.calls.code_tags.pop(object_id, None)
+            if self._first_identities.known:
+                self._first_identities.forget(object_id)
+            self._identities.used.discard(object_id)
+            if self.spares.held:
+                self.spares.release(object_id)
+            if self._repairs.kept:
+                self._repairs.on_freed(object_id)
+
+    def close(self, is_finished: bool) -> None:
+        """`is_finished`: no exception has ended the session."""
+        self.tracer.close()
+        if self.witness is not None:
+            self.witness.watcher.close()
+        if self._bookkeeper is not None:
+            self._bookkeeper.summarize()
+        if self._progress_files is not None:
+            self._progress_files.close()
+        if self._service is not None:
+            self._service.close()
+        if self._bookkeeper is not None and self._bookkeeper.recorder is not None:
+            self._bookkeeper.recorder.close(is_finished)
+        if self.handoff is not None:
+            self.handoff.close()
+
+
+def untimed(core: Core) -> AbstractContextManager[None]:
+    """The time that checkpoints take does not count against the running task's timeout."""
+    return nullcontext() if core.execution is None else core.execution.runner.untimed()
+
+
+def checkpoints_of(core: Core) -> Checkpoints:
+    """The checkpoint components of a process, which are built at the first call. Call it without the lock."""
+    if core.checkpoints is None:
+        with core.runtime.lock:
+            core.checkpoints = core.checkpoints or Checkpoints(core)
+    assert isinstance(core.checkpoints, Checkpoints)
+    return core.checkpoints
+
+
+@stable_name
+def load_stub(data: bytes) -> Any:
+    """Unpickles a stub. Pickles name this function: do not move it."""
+    return checkpoints_of(get_core()).large_values.load(decode_stub(data))

@@ -1,0 +1,201 @@
+"""Puts the effect of calls into a durable actor's log, as one change: state, replies, and the calls that they made.
+
+Role: shell, in the actor's main thread and not under the lock. `commits.py` sends the change.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from ftray.base import system
+from ftray.base.wire.durable_calls import RESUME
+from ftray.base.wire.messages import ActorCreation
+from ftray.features.durable.actor.callers import Callers
+from ftray.features.durable.actor.commits import Committer
+from ftray.features.durable.actor.costs import CommitCosts
+from ftray.features.durable.actor.keyed_calls import KeyedCalls
+from ftray.features.durable.actor.large_results import LargeResults
+from ftray.features.durable.actor.outbox import Outbox
+from ftray.features.durable.actor.outcomes import Call
+from ftray.features.durable.actor.references import LogReferences
+from ftray.features.durable.actor.replicated_state import STATE_BYTES_MAX
+from ftray.features.durable.actor.resends import unavailable
+from ftray.features.durable.actor.row_references import RowReferences
+from ftray.features.durable.actor.runner import CallRunner
+from ftray.features.durable.log.call_table import CallTable
+from ftray.features.durable.log.records import size_of_call
+from ftray.features.durable.pickling.actor_state import StateCodec
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.worker.execution.receiver import TaskReceiver
+
+log = logging.getLogger("ftray.durable")
+
+CONTENT_BYTES_MAX = STATE_BYTES_MAX - (6 << 20)
+"""The limit on the state and the stored replies. The rest is for the records' own fields."""
+ROOM_POLL_S = 0.01
+
+
+class Stager:
+    def __init__(
+        self,
+        runtime: Runtime,
+        spec: ActorCreation,
+        receiver: TaskReceiver,
+        calls: CallTable[Call],
+        codec: StateCodec,
+        runner: CallRunner,
+        commits: Committer,
+        callers: Callers,
+        references: LogReferences,
+        outbox: Outbox,
+        large: LargeResults,
+        keyed: KeyedCalls,
+    ) -> None:
+        self._runtime = runtime
+        self._spec = spec
+        self._receiver = receiver
+        self._calls = calls
+        self._log = calls.log
+        self._codec = codec
+        self._runner = runner
+        self._commits = commits
+        self._callers = callers
+        self._references = references
+        self._row_references = RowReferences(references)
+        self._outbox = outbox
+        self._large = large
+        self._keyed = keyed
+        self._costs = CommitCosts(spec.class_name, spec.checkpoint_every)
+        self._state_refs: list[Any] = []
+        self.channels_changed = False
+        """Whether staging has read callers' notices, so that some channels may be stale."""
+
+    def adopt(self, state_refs: list[Any]) -> None:
+        """Takes over the references of a restored state, which are kept already."""
+        self._state_refs = state_refs
+        self._references.add(state_refs)
+        self._references.secure(self._outbox.logic.unfinished, self._outbox.review_soon, wait=False)
+        with self._runtime.lock:
+            self._references.drop_unused_values()
+
+    def save(self, cleared: bytes = b"", snapshot: bool = False) -> None:
+        """Stages the instance's state with the batch. Raises SerializationError, and then has changed nothing.
+
+        `cleared` is the id of a call that has run alone without a crash."""
+        calls = self._calls.batch
+        replies_bytes = self._calls.batch_bytes
+        content = self._log
+        logged = self._runner.logged
+        self._runner.begin_batch()
+        if self._outbox.logic.uncommitted and (calls or not content.state):  # Background work has no call to fail.
+            self._outbox.check_room()
+        state = None
+        refs = None
+        size = 0
+        if logged is not None:
+            size = len(content.state) + content.calls_bytes + sum(map(size_of_call, logged)) + replies_bytes
+            snapshot |= len(content.calls) + len(logged) >= self._spec.checkpoint_every or size > CONTENT_BYTES_MAX
+        if logged is None or snapshot:
+            started_s = system.perf_counter()
+            state, refs = self._codec.dump(self._runner.methods.instance)
+            size = len(state) + replies_bytes
+            if size + self._codec.rows.size_bytes > CONTENT_BYTES_MAX:
+                raise self._codec.too_large()
+            elapsed_s = system.perf_counter() - started_s
+            shared = self._codec.shared_entries
+            if calls and (warning := self._costs.warning(calls[-1].message.method, elapsed_s, len(state), shared)):
+                log.warning("%s", warning)
+        self._stage(size, state, refs, logged, cleared)
+
+    def save_unchanged(self, cleared: bytes = b"") -> None:
+        """Stages a batch that has not changed the state."""
+        size = len(self._log.state) + self._log.calls_bytes + self._calls.batch_bytes
+        self._stage(size, None, None, None, cleared)
+
+    def _stage(
+        self,
+        size: int,
+        state: bytes | None,
+        refs: list[Any] | None,
+        logged: list[Any] | None,
+        cleared: bytes,
+    ) -> None:
+        calls = self._calls.batch
+        commits = self._commits
+        references = self._references
+        outbox = self._outbox
+        if calls and calls[-1].large:
+            size -= self._large.store(calls[-1])
+        if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+            self._make_room(size)
+        reply_refs: list[Any] = []
+        for call in calls:
+            if call.refs:
+                reply_refs += call.refs
+        if reply_refs:  # Before the plan, so that a task behind them either has ended in it or is known to escape.
+            commits.keep(reply_refs, wait=False)
+        plan = outbox.plan() if outbox.has_changes else None
+        if refs == self._state_refs:
+            refs = None
+        if refs:
+            references.add(refs)
+        rows = None if state is None else self._codec.rows.take_changes()
+        if rows is not None:
+            self._row_references.count(rows)
+        keyed_with_refs = self._keyed.count_references() if reply_refs else []
+        referenced = references.secure(outbox.logic.unfinished, outbox.review_soon) if references.due else ()
+        if outbox.escaped.results:
+            outbox.escaped.record(referenced)
+        if reply_refs or commits.registering:
+            commits.wait_until_kept()
+        self._receiver.flush_output()
+        with self._runtime.lock:
+            if state is not None:
+                self._log.set_state(state)
+            elif logged:
+                self._log.add_calls(logged)
+            if rows is not None:
+                self._log.entries.apply(rows.rows)
+                commits.release(self._row_references.on_staged(rows))
+            if refs is not None:
+                commits.release(references.remove(self._state_refs))
+                self._state_refs = refs
+            if cleared:
+                self._log.clear_blame(cleared)
+            outbox.stage(plan)
+            self._calls.stage()
+            if keyed_with_refs or self._calls.keyed.has_news:
+                commits.release(self._keyed.on_staged(keyed_with_refs))
+            commits.commit()
+            if self._runtime.released:
+                self._runtime.process_releases()
+                self._runtime.flush()
+
+    def _make_room(self, size: int) -> None:
+        """Waits for receipts, which are queued behind calls, until `size` more bytes fit beside the stored replies."""
+        receiver = self._receiver
+        callers = self._callers
+        self.channels_changed = True
+        while size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+            self._commits.settle()
+            receiver.poll(ROOM_POLL_S)
+            for link, message, payload in receiver.take(lambda _, push: not push.task_id):
+                if message.method == RESUME:
+                    callers.on_resume(link, message, payload)
+                else:
+                    callers.on_received(link, payload)
+            while callers.closed:
+                callers.retire(callers.closed.popleft())
+            callers.check()
+            if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+                self._evict_replies()
+
+    def _evict_replies(self) -> None:
+        """Drops large replies to durable callers. A durable caller sends no receipt while its method runs, and that may
+        wait for this actor. Its older replies have been sent, so they give way to an error, which still keeps their
+        calls from running twice."""
+        why = "the call has had its effect, but its result was dropped to make room before its caller was restarted"
+        error = unavailable(self._spec, why)
+        with self._runtime.lock:
+            self._calls.evict_replies(error)

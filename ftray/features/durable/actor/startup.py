@@ -1,0 +1,180 @@
+"""Starts an incarnation of a durable actor: from its saved state, or with its constructor if it has none.
+
+Role: wiring and shell, in the worker's main thread. The actor is reported alive only once a state is saved, so the
+constructor never runs again after any call has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ftray.base import system
+from ftray.base.wire.messages import ActorCreation
+from ftray.exceptions import STATE_LOST, FtrayError
+from ftray.features.durable.actor.callers import Callers
+from ftray.features.durable.actor.children import ChildHandles
+from ftray.features.durable.actor.commits import LEASE_WAIT_S, Committer
+from ftray.features.durable.actor.keyed_calls import SHARE_OF_STATE_BUDGET, KeyedCalls
+from ftray.features.durable.actor.large_results import LargeResults
+from ftray.features.durable.actor.mode import DurableMode
+from ftray.features.durable.actor.outbox import Outbox
+from ftray.features.durable.actor.outcomes import Call, OutcomePacker
+from ftray.features.durable.actor.reads import read_only_methods
+from ftray.features.durable.actor.references import LogReferences
+from ftray.features.durable.actor.replicated_state import ReplicatedState
+from ftray.features.durable.actor.resends import AwaitedResends, serve_forecasts
+from ftray.features.durable.actor.restoring import Restorer, renaming_loader
+from ftray.features.durable.actor.runner import CallRunner
+from ftray.features.durable.actor.staging import CONTENT_BYTES_MAX, Stager
+from ftray.features.durable.caller.keeping import KeptReferences
+from ftray.features.durable.log.call_table import CallTable
+from ftray.features.durable.log.keyed_replies import KEYS_DEFAULT, KeyedReplies
+from ftray.features.durable.log.records import DurableLog, Reply
+from ftray.features.durable.pickling.actor_state import StateCodec
+from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.function_table import FunctionTable
+from ftray.owner.shell.rpc.gcs_access import GcsAccess
+from ftray.owner.shell.rpc.liveness import Liveness
+from ftray.owner.shell.rpc.peers import Peers
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
+from ftray.owner.shell.submission.cancellation import TaskCanceller
+from ftray.owner.shell.submission.placement_groups import GroupWatcher
+from ftray.owner.shell.submission.task_submitter import TaskSubmitter
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+
+
+class Submitters(NamedTuple):
+    """The components through which the actor makes calls."""
+
+    functions: FunctionTable
+    tasks: TaskSubmitter
+    actors: ActorSubmitter
+    canceller: TaskCanceller
+    groups: GroupWatcher
+
+
+def start_durable(
+    runtime: Runtime,
+    host: ActorHost,
+    receiver: TaskReceiver,
+    replies: ReplySender,
+    objects: ObjectAccess,
+    raylet: RayletClient,
+    gcs: GcsAccess,
+    liveness: Liveness,
+    peers: Peers,
+    kept: KeptReferences,
+    submitters: Submitters,
+    spec: ActorCreation,
+    load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
+) -> DurableMode:
+    """Builds the components of a durable actor, and restores or constructs its instance. Propagates the constructor's
+    error. Raises FtrayError if the state cannot be saved or restored."""
+    state = host.state
+    name = spec.class_name
+    functions, tasks, actors, canceller, groups = submitters
+
+    def on_replaced(reason: str) -> None:
+        state.exit_code = 1
+        state.exit_reason = reason
+        host.force_exit()
+
+    replicated = ReplicatedState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
+    log = _read(runtime, replicated, name)
+    log.begin_epoch(int(system.wall_time()))
+    unleased_s = system.monotonic() + LEASE_WAIT_S
+    renamed: dict[bytes, bytes] = {}
+    codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX, replays=spec.checkpoint_every > 1, has_rows=True)
+    packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
+    calls = _call_table(runtime, spec, log, state.actor_class)
+    commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)
+    runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
+    callers = Callers(runtime, log, commits, liveness, gcs)
+    children = ChildHandles(runtime, gcs, actors.creation, kept, state.actor_id)
+    references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name, children)
+    runtime.outbox = outbox = Outbox(
+        runtime,
+        calls,
+        commits,
+        references,
+        renamed,
+        objects,
+        functions,
+        tasks,
+        actors,
+        canceller,
+        state.actor_id,
+        name,
+        kept,
+        host.wake,
+    )
+    large = LargeResults(runtime, objects, raylet, callers)
+    keyed = KeyedCalls(runtime, calls, references, name)
+    stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large, keyed)
+    resends = AwaitedResends(runtime, spec, receiver, gcs, peers, calls, commits, outbox)
+    mode = DurableMode(
+        runtime, host, spec, receiver, calls, packer, runner, commits, callers, outbox, stager, resends, keyed
+    )
+    outbox.kill_uncommitted_children()
+    if not log.state:
+        state.stateless = True
+        runner.construct(state.actor_class, *load_arguments())
+        outbox.on_returned()
+        stager.save(snapshot=True)
+        state.stateless = False
+        commits.settle()
+        serve_forecasts(peers, outbox, commits)
+        return mode
+    _adopt_replies(runtime, objects, log, commits)
+    restorer = Restorer(runtime, objects, log, outbox, references, kept, functions, tasks, actors, groups, renamed)
+    restorer.restore()
+    keyed.adopt(renaming_loader(objects, renamed))
+    stager.adopt(runner.restore(log))
+    if log.outgoing.items:  # the state must have the new ids of their results before they leave the log
+        stager.save(snapshot=True)
+    else:
+        stager.save_unchanged()
+    serve_forecasts(peers, outbox, commits)
+    system.sleep(max(0.0, unleased_s - system.monotonic()))
+    return mode
+
+
+def _call_table(runtime: Runtime, spec: ActorCreation, log: DurableLog, cls: type) -> CallTable[Call]:
+    keyed_bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
+    keyed = KeyedReplies(log, spec.max_idempotency_keys or KEYS_DEFAULT, keyed_bytes_max)
+    return CallTable(log, read_only_methods(cls), keyed)
+
+
+def _read(runtime: Runtime, replicated: ReplicatedState, name: str) -> DurableLog:
+    answer = Answer()
+    with runtime.lock:
+        replicated.open(answer.give)
+        runtime.flush()
+    block(runtime.reactor, answer.waiter, None)
+    runtime.check_open()
+    entries = answer.message
+    why_lost = answer.payload
+    try:
+        if why_lost:
+            raise ValueError(why_lost)
+        return DurableLog.restore(entries)
+    except ValueError as error:
+        raise FtrayError(f"{STATE_LOST} {name} cannot be restored: {error}") from None
+
+
+def _adopt_replies(runtime: Runtime, objects: ObjectAccess, log: DurableLog, commits: Committer) -> None:
+    load = objects.ref_loader(None)
+    reply_refs = {
+        key: [load(ref.object_id, ref.owner, ref.endpoint) for refs in reply.refs.values() for ref in refs]
+        for key, (_, reply) in log.replies.items()
+        if isinstance(reply, Reply) and reply.refs
+    }
+    with runtime.lock:
+        commits.adopt(reply_refs)
+        runtime.flush()

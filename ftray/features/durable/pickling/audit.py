@@ -1,0 +1,266 @@
+"""Warns, once each, about what an actor has that a restart would lose.
+
+Role: shell, called around each pickle of the state. It never fails a call.
+
+| what | how it is found | when |
+| --- | --- | --- |
+| a variable that a method writes | from the bytecode (`writes.py`) | at the first commit |
+| a variable that has changed in another way | by a fingerprint of its value | on a schedule, or if its length changes |
+| a variable's value that is in the state too | the pickler's memo adds to its reference count | at each commit |
+| a thread or task | `background.py` | when their number changes, and on the schedule |
+| a view that is not kept | the pickler reports it | at each commit |
+
+Whatever `__setstate__` mentions is assumed to be restored by it. The schedule counts commits, not time, so that
+simulated runs repeat; its pauses grow with the work of a check.
+
+Rejected: walking the state at each commit (slower than pickling it); replacing `Thread.start` or tracing writes (they
+would slow or change the user's code).
+"""
+
+from __future__ import annotations
+
+import _thread
+import array
+import enum
+import inspect
+import itertools
+import logging
+import sys
+import threading
+import zlib
+from collections import deque
+from collections.abc import Sequence
+from itertools import islice
+from typing import Any
+
+from ftray.base.serialization.by_value import arrivals_of
+from ftray.features.durable.pickling import background
+from ftray.features.durable.pickling.memory_table import Loss
+from ftray.features.durable.pickling.paths import SCALARS, paths_of
+from ftray.features.durable.pickling.sentinels import is_sentinel
+from ftray.features.durable.pickling.variables import Reach, UserCode, Variable, functions_in
+from ftray.features.durable.pickling.writes import Writes
+
+log = logging.getLogger("ftray.durable")
+
+WARNINGS_MAX = 20
+EARLY_COMMITS = 16
+"""The number of first commits that are all checked."""
+PAUSE_MIN_COMMITS = 100
+WATCHED_MAX = 16
+"""The number of mutable values that each commit looks at. The others are checked on the schedule."""
+ITEMS_MAX = 64
+DEPTH_MAX = 3
+BYTES_MAX = 4 << 10
+"""The limits of a fingerprint."""
+
+_CONTAINERS = (list, dict, set, deque, bytearray, array.array)
+_RESTORERS = ("__setstate__", "__reduce__", "__reduce_ex__")
+_NOT_CALLED = ("__getstate__", "__init_subclass__", "__new__", "__del__", *_RESTORERS)
+_TASK_STARTERS = frozenset(("create_task", "ensure_future"))
+_STARTERS = _TASK_STARTERS | {"start", "submit"}
+_IN_STATE = "Keep the value in an attribute of `self`, or set it again in `__setstate__`."
+
+
+class Audit:
+    """Finds what a restart of one actor would lose. It takes the present variables and threads as those that a restart
+    brings back."""
+
+    def __init__(self, cls: type, reach: Reach, reported: set[int]) -> None:
+        self._cls = cls
+        self._user = UserCode(cls)
+        self.reported = reported
+        """A checksum of each finding that was logged, in this process or an earlier one."""
+        methods = [(name, value) for base in cls.__mro__ for name, value in vars(base).items() if functions_in(value)]
+        self._restored = Reach(cls, [value for name, value in methods if name in _RESTORERS], whole_classes=False)
+        roots = {name: value for name, value in methods[::-1] if name not in _NOT_CALLED}
+        roots = {name: value for name, value in roots.items() if type(value) is not classmethod}
+        self._called = Reach(cls, roots.values(), whole_classes=False)
+        self._later = Reach(cls, [value for name, value in roots.items() if name != "__init__"], whole_classes=False)
+        is_async = any(inspect.iscoroutinefunction(value) for _, value in methods)
+        self._has_tasks = is_async and not _TASK_STARTERS.isdisjoint(reach.names)
+        self._variables = {
+            key: each
+            for key, each in reach.variables.items()
+            if each.kind != "default" and each.name not in self._restored.names and key not in self._restored.variables
+        }
+        self._commits = self._due = self._work = 0
+        self._aliases: dict[tuple[str, str, str], str] = {}
+        """The paths of variables' values that are in the state, and harmless unless they change."""
+        self._losses: dict[str, int] = {}
+        """For each text of a loss, how many such losses have been looked at."""
+        self._fingerprints = {key: self._fingerprint(each.value) for key, each in self._variables.items()}
+        self._arrivals = {key: arrivals_of(each.owner) for key, each in self._variables.items()}
+        self._former_threads = {thread for thread, _ in background.threads(self._user)}
+        self._watch()
+
+    def _watch(self) -> None:
+        mutable = {key: value for key, each in self._variables.items() if self._is_mutable(value := each.value)}
+        self._mutable = {key: value for key, value in mutable.items() if key not in self._aliases and _is_copied(value)}
+        self._watched = list(self._mutable.values())[:WATCHED_MAX]
+        self._sized = [value for value in mutable.values() if type(value) in _CONTAINERS][:WATCHED_MAX]
+        self._signs = self._cheap_signs()
+
+    def _cheap_signs(self) -> int:
+        signs = _thread._count()  # noqa: SLF001 - `active_count` takes a lock
+        if self._sized:
+            signs += sum(map(len, self._sized)) << 16
+        if self._has_tasks:
+            signs += bool(next(background.tasks(), None)) << 15
+        return signs
+
+    # --- at each commit ----------------------------------------------------------------------------------------------
+
+    def counts(self) -> list[int]:
+        """The reference counts of the mutable values: before pickling, and again while the memo is full."""
+        watched = self._watched if self._commits < self._due else list(self._mutable.values())
+        return list(map(sys.getrefcount, watched)) if watched else watched
+
+    def check(self, instance: Any, before: Sequence[int], after: Sequence[int], losses: Sequence[Loss]) -> None:
+        self._commits += 1
+        due = self._commits > self._due or self._signs != self._cheap_signs()
+        if not (due or losses or before != after):
+            return
+        try:
+            pickled = [key for key, old, new in zip(self._mutable, before, after) if new > old]
+            self._check_aliases(instance, pickled)
+            self._check_losses(instance, losses)
+            if self._commits == 1:
+                self._check_code(instance)
+            if due or pickled:
+                self._work = 0
+                self._check_variables()
+                self._check_background(instance)
+                self._watch()
+                pause = 0 if self._commits < EARLY_COMMITS else PAUSE_MIN_COMMITS + 2 * self._work
+                self._due = self._commits + pause
+        except Exception:  # Inspecting the user's objects may run their code.
+            log.debug("the state of %s cannot be checked", self._cls.__name__, exc_info=True)
+            self._due = self._commits + PAUSE_MIN_COMMITS
+            self._signs = self._cheap_signs()
+
+    def _warn(self, key: object, text: str) -> None:
+        checksum = zlib.crc32(ascii(key).encode())
+        if checksum not in self.reported and len(self.reported) < WARNINGS_MAX:
+            self.reported.add(checksum)
+            log.warning("the durable actor %s: %s", self._cls.__name__, text)
+
+    # --- the findings ------------------------------------------------------------------------------------------------
+
+    def _check_losses(self, instance: Any, losses: Sequence[Loss]) -> None:
+        """Warns of the losses that the pickler has reported. Finding paths is costly, so a kind of loss is looked at
+        again only if there are more of it."""
+        by_text: dict[str, list[Loss]] = {}
+        for loss in losses:
+            by_text.setdefault(loss.text, []).append(loss)
+        for text, found in by_text.items():
+            if min(len(found), WARNINGS_MAX) <= self._losses.get(text, 0):
+                continue
+            self._losses[text] = len(found)
+            found = found[:WARNINGS_MAX]
+            paths, _ = paths_of(instance, [x for each in found for x in (each.value, each.other) if x is not None])
+            for loss in found:
+                path, other = (paths.get(id(x), f"a {type(x).__name__} in self") for x in (loss.value, loss.other))
+                # The items of one container get one warning.
+                self._warn((path.partition("[")[0], text), f"{path} {text.replace('{}', other)}")
+
+    def _check_aliases(self, instance: Any, keys: list[tuple[str, str, str]]) -> None:
+        if not keys:
+            return
+        paths, complete = paths_of(instance, [self._mutable[key] for key in keys])
+        for key in keys:
+            value = self._mutable[key]
+            variable = self._variables[key]
+            # Without a path, it is a global of a function in the state.
+            path = self._aliases[key] = paths.get(id(value), "" if complete else "a value in self")
+            is_empty = type(value) in _CONTAINERS and not value
+            is_used = variable.name in self._later.names or key in self._later.variables
+            if path and (is_used or is_empty):
+                self._lose(variable, "")
+
+    def _check_code(self, instance: Any) -> None:
+        writes = Writes(self._cls, getattr(instance, "__dict__", ()), self._is_mutable)
+        for function, variable in writes.of(self._called.functions):
+            if variable.name not in self._restored.names and variable.key not in self._restored.variables:
+                self._lose(variable, f"{function.__name__} writes {variable}")
+
+    def _check_variables(self) -> None:
+        for key, variable in list(self._variables.items()):
+            fingerprint = self._fingerprint(variable.value)
+            arrivals = arrivals_of(variable.owner)
+            if arrivals != self._arrivals[key]:  # An argument or a result has brought the class again.
+                self._arrivals[key] = arrivals
+                self._fingerprints[key] = fingerprint
+            elif fingerprint != self._fingerprints[key]:
+                self._lose(variable, f"{variable} has changed")
+
+    def _lose(self, variable: Variable, change: str) -> None:
+        self._variables.pop(variable.key, None)
+        if path := self._aliases.get(variable.key):
+            text = (
+                f"{path} is the same object as {variable}, but after a restart it is a separate copy. Give `self` a "
+                "copy and use only that, or link the two again in `__setstate__`."
+            )
+        else:
+            text = f"{change}, which is not part of the state: a restart resets it. {_IN_STATE}"
+        self._warn(variable.key, text)
+
+    def _check_background(self, instance: Any) -> None:
+        if not _STARTERS.isdisjoint(self._restored.names):
+            return
+        found = [("thread", *each) for each in background.threads(self._user) if each[0] not in self._former_threads]
+        if self._has_tasks:
+            found += [("task", *each) for each in sorted(background.tasks(), key=lambda each: each[1])]
+        self._work += threading.active_count()
+        for kind, runner, name in found:
+            attributes = [key for key, value in getattr(instance, "__dict__", {}).items() if value is runner]
+            label = f"the {kind} self.{attributes[0]}" if attributes else f"a {kind}"
+            text = f"{label} runs {name}, and a restart does not start it again. Start it in `__setstate__` too."
+            self._warn((kind, name), text)
+
+    # --- values ------------------------------------------------------------------------------------------------------
+
+    def _is_mutable(self, value: Any) -> bool:
+        """Whether a value is a container, an array or an instance of one of the user's classes. Objects of libraries
+        manage themselves."""
+        kind = type(value)
+        if issubclass(kind, _CONTAINERS) or kind is itertools.count or _is_array(value):
+            return True
+        if issubclass(kind, type | enum.Enum | tuple | str | int) or not self._user.has_class(kind):
+            return False
+        return not getattr(vars(kind).get("__dataclass_params__"), "frozen", False)
+
+    def _fingerprint(self, value: Any, depth: int = 0) -> Any:
+        """Changes with the value, if the change is near its start or alters a length."""
+        self._work += 1
+        kind = type(value)
+        if kind in SCALARS:
+            return value if value == value else "nan"
+        if depth == DEPTH_MAX or not (kind is tuple or self._is_mutable(value)):
+            return id(value)
+        if kind is itertools.count:
+            return repr(value)
+        if _is_array(value):
+            step = value.size * value.itemsize // BYTES_MAX + 1
+            self._work += 20
+            return value.shape, value.flat[::step].tobytes()
+        try:
+            items: Any = value if issubclass(kind, (*_CONTAINERS, tuple)) else vars(value)
+            first = list(islice(items.values() if isinstance(items, dict) else items, ITEMS_MAX >> 2 * depth))
+            count = len(items)
+        except Exception:  # It has no `__dict__`, another thread changes it, or its own code has raised.
+            return None
+        return count, [self._fingerprint(each, depth + 1) for each in first]
+
+
+def _is_array(value: Any) -> bool:
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and type(value) is numpy.ndarray and bool(value.flags.writeable)
+
+
+def _is_copied(value: Any) -> bool:
+    """Whether a mutable value loads as a new object. A class with its own hooks may be a singleton."""
+    kind: Any = type(value)
+    if issubclass(kind, _CONTAINERS) or kind is itertools.count or _is_array(value):
+        return True
+    return kind.__reduce__ is object.__reduce__ and kind.__new__ is object.__new__ and not is_sentinel(value)

@@ -1,0 +1,228 @@
+"""Serializes an owner's lineage for its successor.
+
+Role: pure. Task records point to scheduling classes, functions and actors of their process, so these are sent as plain
+data and recreated. The references that the lineage holds are sent with the reference table
+(`succession/logic/snapshot.py`).
+
+Durable actors store their unfinished calls as `PackedTasks`, so the structures inside it may only grow by trailing
+fields with defaults.
+
+A task's `TaskOptions` are packed whole, so a new option needs no change here. The durable logs of 0.2.0 and before have
+some options in separate *legacy fields*. These are never written, and read only if `options` is absent.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+import msgspec
+
+from ftray.base.wire.durable_calls import split_key, with_key
+from ftray.base.wire.placement import Where
+from ftray.base.wire.task_messages import TaskOptions
+from ftray.owner.lineage.table import Lineage, LineageEntry, Yielded
+from ftray.owner.tasks.actor_calls import ActorCalls
+from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.owner.tasks.records import FunctionInfo, Position, TaskRecord
+
+Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
+"""The number of copies and their nodes, for each object that has several."""
+
+
+class PackedClass(msgspec.Struct, array_like=True):
+    """The requirements of a scheduling class. Each field is the attribute of `ClassQueue` with the same name."""
+
+    resources: dict[str, float]
+    name: str
+    retriable: bool
+    environment: str
+    spread: bool
+    where: Where | None
+    group: bytes
+    want_max: int
+    workers_max: int = sys.maxsize
+
+
+class _Function(msgspec.Struct, array_like=True):
+    function_id: bytes
+    own_name: str
+    legacy_name: str = ""
+    legacy_max_calls: int = 0
+    legacy_place: bytes = b""
+    legacy_copies: int = 1
+    legacy_timeout_s: float = 0.0
+
+
+class PackedTask(msgspec.Struct, array_like=True, kw_only=True):
+    """A `TaskRecord` and its `LineageEntry`. The fields in `RECORD_FIELDS` are those of the record, unchanged."""
+
+    task_id: bytes
+    function: _Function
+    class_id: int | None
+    actor: tuple[bytes, str] | None
+    """The id and class name of the called actor."""
+    legacy_retry_exceptions: bool | tuple[str, ...] = False
+    size: int
+    needs: tuple[bytes, ...]
+    held: tuple[bytes, ...]
+    yielded: Yielded
+    num_returns: int
+    retries_left: int
+    node_retries_left: int | None
+    pinned_ids: tuple[bytes, ...]
+    args: bytes
+    deps: tuple[tuple[Position, bytes], ...]
+    frame: bytes
+    solo: bool
+    attempt: int
+    last_attempt: int
+    method: str
+    """The method and the idempotency key, as in `PushActorTask.method`."""
+    legacy_ahead_max: int = 0
+    legacy_group: str = ""
+    unstarted: int = 0
+    key: bytes = b""
+    slices: int = 0
+    legacy_priority: float = 0.0
+    durable_caller: bytes = b""
+    options: TaskOptions | None = None
+    """The task's options; None in the durable logs of earlier releases."""
+    digests: bytes = b""
+
+
+RECORD_FIELDS = (
+    "task_id",
+    "num_returns",
+    "retries_left",
+    "node_retries_left",
+    "pinned_ids",
+    "args",
+    "deps",
+    "frame",
+    "solo",
+    "attempt",
+    "last_attempt",
+    "unstarted",
+    "key",
+    "slices",
+    "durable_caller",
+)
+
+
+class PackedTasks(msgspec.Struct, array_like=True):
+    """Tasks and their scheduling classes. Durable logs of earlier releases have further fields, which are ignored."""
+
+    tasks: list[PackedTask]
+    classes: dict[int, PackedClass]
+
+
+class PackedLineage(PackedTasks):
+    """An owner's lineage as plain data, with the oldest task first."""
+
+    functions: dict[bytes, bytes]
+    """The serialized functions, by id. The GCS forgets them when their job ends, which a successor may outlive."""
+    lost_nodes: dict[bytes, str]
+    """The nodes on which objects were lost, and why."""
+    copies: Copies = {}
+    evicted: tuple[bytes, ...] = ()
+    """Tasks that are missing for lack of space, which the errors of their results say."""
+    unseen: tuple[bytes, ...] = ()
+    """The tasks whose results only other tasks of this lineage have read (`lineage/uses.py`)."""
+
+
+def pack(
+    lineage: Lineage,
+    functions: Mapping[bytes, bytes],
+    lost_nodes: Mapping[bytes, str],
+    copies: Copies,
+    unseen: tuple[bytes, ...],
+) -> bytes:
+    """Serializes the lineage of an exiting owner. None of its tasks may be running."""
+    packed = pack_tasks(lineage.tasks.values())
+    used = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
+    whole = PackedLineage(packed.tasks, packed.classes, used, dict(lost_nodes), copies, lineage.evicted(), unseen)
+    return msgspec.msgpack.encode(whole)
+
+
+def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = ()) -> PackedTasks:
+    """Packs tasks and their classes, without their functions. They do not pin the arguments in `not_pinned`."""
+    packed = PackedTasks([], {})
+    for entry in entries:
+        each = _pack_task(entry)
+        if not_pinned:
+            each.pinned_ids = tuple(x for x in each.pinned_ids if x not in not_pinned)
+        packed.tasks.append(each)
+        if each.class_id is not None and each.class_id not in packed.classes:
+            cls = entry.task.cls.family
+            packed.classes[each.class_id] = PackedClass(*[getattr(cls, name) for name in PackedClass.__struct_fields__])
+    return packed
+
+
+def _pack_task(entry: LineageEntry) -> PackedTask:
+    task: TaskRecord = entry.task
+    return PackedTask(
+        function=_Function(task.function.function_id, task.function.own_name),
+        options=task.options,
+        class_id=task.cls.family.class_id if task.actor is None else None,
+        actor=None if task.actor is None else (task.actor.actor_id, task.actor.name),
+        method=with_key(task.method, task.idempotency_key),
+        size=entry.size,
+        needs=entry.needs,
+        held=tuple(sorted(entry.held)),
+        yielded=entry.yielded,
+        digests=entry.digests,
+        **{name: getattr(task, name) for name in RECORD_FIELDS},
+    )
+
+
+def _legacy_options(task: PackedTask) -> TaskOptions:
+    """The options of a task that an earlier release has packed."""
+    function = task.function
+    return TaskOptions(
+        name=function.legacy_name,
+        retry_exceptions=task.legacy_retry_exceptions or False,
+        priority=task.legacy_priority,
+        timeout_s=function.legacy_timeout_s,
+        copies=function.legacy_copies,
+        max_calls=function.legacy_max_calls,
+        ahead_max=task.legacy_ahead_max,
+        place=function.legacy_place,
+        concurrency_group=task.legacy_group,
+    )
+
+
+def unpack(data: bytes) -> PackedTasks:
+    return msgspec.msgpack.decode(data, type=PackedTasks)
+
+
+def make_classes(packed: PackedTasks, dispatcher: TaskDispatcher) -> dict[int, ClassQueue]:
+    """The successor's scheduling classes, by their former ids."""
+    classes = {}
+    for class_id, each in packed.classes.items():
+        cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
+        for name in PackedClass.__struct_fields__:
+            setattr(cls, name, getattr(each, name))
+    return classes
+
+
+def make_tasks(
+    packed: PackedTasks, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
+) -> Iterable[LineageEntry]:
+    """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
+    functions: dict[tuple[bytes, str, str], FunctionInfo] = {}
+    shared_options: dict[TaskOptions, TaskOptions] = {}
+    for each in packed.tasks:
+        options = _legacy_options(each) if each.options is None else each.options
+        function = each.function.function_id, each.function.own_name, options.name
+        if function not in functions:
+            functions[function] = FunctionInfo(*function)
+        task = TaskRecord(
+            function=functions[function],
+            options=shared_options.setdefault(options, options),
+            cls=classes[each.class_id] if each.class_id is not None else None,
+            actor=actor(*each.actor) if each.actor is not None else None,
+            **{name: getattr(each, name) for name in RECORD_FIELDS},
+        )
+        task.method, task.idempotency_key = split_key(each.method)
+        yield LineageEntry(each.task_id, task, each.size, each.needs, each.yielded, set(each.held), each.digests)

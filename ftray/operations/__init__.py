@@ -1,0 +1,1 @@
+"""Starting, inspecting and operating a cluster: jobs, queries, the dashboard, the client gateway and launchers."""

@@ -1,0 +1,419 @@
+"""The state of a whole cluster, as JSON-ready data: for the CLI, `ftray.util.state` and the dashboard.
+
+Role: shell. Records come from the GCS, and everything else from the live nodes, all asked at once. Nothing is cached.
+Every answer has `unanswered`, the nodes whose part is missing, and a `note` if it was read without a leader.
+
+Rejected: a central table of tasks in the GCS (every task would cost a message to the heads, and they would be the
+bottleneck).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from ftray.base import system
+from ftray.base.wire import node_queries as q
+from ftray.base.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
+from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.task_reports import (
+    ACTOR_TASK,
+    PENDING_ARGS_AVAIL,
+    PENDING_NODE_ASSIGNMENT,
+    QUEUED_IN_ACTOR,
+    RUNNING,
+    SENT_TO_ACTOR,
+    SUBMITTED_TO_WORKER,
+    TaskQuery,
+    TaskRow,
+)
+from ftray.exceptions import FtrayError
+from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.operations.admin import memory_report, rows, task_rows, waits
+from ftray.operations.admin.autoscaling import read_status
+from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
+from ftray.operations.admin.history import failed_tasks, job_outcomes, read_history, with_costs
+from ftray.operations.admin.job_outcomes import job_rows
+from ftray.operations.admin.jobs import JobTable
+from ftray.operations.admin.kinds import ID_KINDS, kind_of
+from ftray.operations.admin.nodes import ClusterView, Nodes, names_of_node
+from ftray.operations.admin.rows import Row
+
+if TYPE_CHECKING:
+    from ftray.base.wire.query_answers import Memory, Processes
+
+LIMIT = 100
+REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
+"""How many of its largest objects each process lists at least, and for filters to choose from."""
+TIMELINE_EVENTS_MAX = 100_000
+RECHECK_S, RECHECKS = 0.3, 3
+"""A problem with objects is reported only if every poll finds it."""
+SUMMARIES = ("tasks", "actors", "objects")
+_TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
+    ("pending",): (PENDING_ARGS_AVAIL.lower(), PENDING_NODE_ASSIGNMENT.lower()),
+    ("submitted",): (SUBMITTED_TO_WORKER.lower(),),
+}
+"""The coarser states of `ftray list tasks`, which filters accept too."""
+_SHORT_ID = re.compile(r"[0-9a-f]{6,31}|[0-9a-f]+\.\.[0-9a-f]+")
+_JOB_ID = re.compile("[0-9a-fA-F]{8}")
+
+A = TypeVar("A")
+Answers = Sequence[tuple[NodeRecord, A]]
+Rows = list[Row]
+_END_EVENTS = {
+    "nodes": ("node_dead", "head_lost", "node_drained"),
+    "workers": ("worker_crashed", "worker_out_of_memory", "task_timed_out", "driver_died"),
+    "actors": ("actor_died", "actors_failed"),
+}
+"""The history's events that give a dead item its end time."""
+
+
+class ClusterState:
+    """Thread-safe. Methods raise ValueError for bad arguments, and FtrayError if no head answers."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
+        self._connection = connection
+        self._nodes = Nodes(connection, timeout_s)
+
+    def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT) -> Row:
+        """The first `limit` `rows` that match all `(key, "=" or "!=", value)` filters, and the `total` that match.
+
+        An id in a filter may be shortened as in tables. `silent` names the drivers and workers that did not answer.
+        """
+        kind = kind.replace("-", "_")
+        parsed = parse_filters(filters, kind_of(kind).keys)
+        limit = check_limit(limit)
+        return self._list(kind, [self._with_full_id(each) for each in parsed], limit, "")
+
+    def _with_full_id(self, condition: Filter) -> Filter:
+        """Owners compare whole values, so a shortened id is looked up first."""
+        kind, (value,) = ID_KINDS.get(condition.key, ""), condition.values
+        if condition.key == "job_id" and value and not _JOB_ID.fullmatch(value):
+            named = self._list("jobs", [Filter("submission_id", (value,))], LIMIT_MAX, "")["rows"]
+            job_ids = tuple(each for row in named for each in row["job_ids"])
+            return Filter(condition.key, job_ids or (value,), condition.negated)
+        if not kind or not _SHORT_ID.fullmatch(value):
+            return condition
+        row = self.get(kind, value)["row"]
+        return condition if row is None else Filter(condition.key, (row[kind_of(kind).id_key],), condition.negated)
+
+    def get(self, kind: str, identifier: str) -> Row:
+        """The `row` with this id, name or unique id prefix, or None. An object has `rows`, one per reference."""
+        kind = kind.replace("-", "_")
+        id_key = kind_of(kind).id_key
+        if not isinstance(identifier, str) or not 0 < len(identifier) <= VALUE_CHARS_MAX:
+            raise ValueError(f"an id must be text of 1 to {VALUE_CHARS_MAX:,} characters, not {identifier!r:.100}")
+        prefix, short, suffix = identifier.lower().encode(errors="replace").decode().partition("..")  # as in tables
+        answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
+        listed = answer.pop("rows")
+        found = _named(kind, listed, identifier)
+        found = found or [x for x in listed if str(x[id_key]).startswith(prefix) and str(x[id_key]).endswith(suffix)]
+        ids = list(dict.fromkeys(str(row[id_key]) for row in found))
+        if len(ids) > 1:
+            more = ", ..." if len(ids) > 3 else ""
+            raise ValueError(f"{identifier!r} matches several {kind} ({', '.join(ids[:3])}{more}): give the full id")
+        return {**answer, "row": found[0] if found else None, "rows": found, "total": len(found)}
+
+    def summarize(self, kind: str, job_id: str | None = None) -> Row:
+        """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""
+        if kind not in SUMMARIES:
+            raise ValueError(f"cannot summarize {kind!r:.100}: use one of {', '.join(SUMMARIES)}")
+        if isinstance(job_id, str) and job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
+            job_id = (self.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
+        filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
+        if kind == "tasks":
+            job_id = filters[0].values[0] if filters else ""
+            view = self._nodes.view(Table.ACTORS)
+            answers = self._nodes.ask(view, q.ListTasks(job_id=job_id))
+            nodes = [each for _, each in answers]
+            counts = task_rows.count(nodes, _creations(view), job_id)
+            summary = task_rows.summary(counts, task_rows.wall_times(nodes, job_id))
+            return summary | {"silent": _silent_owners(answers)} | view.caveats()
+        answer = self._list(kind, filters, LIMIT_MAX, "")
+        summarize = rows.summarize_actors if kind == "actors" else rows.summarize_objects
+        del answer["total"]
+        return summarize(answer.pop("rows")) | answer
+
+    # --- lists --------------------------------------------------------------------------------------------------------
+
+    def _list(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        """`prefix` is a hint: the sources may leave out rows whose ids do not start with it."""
+        if kind == "tasks":
+            return self._tasks(filters, limit, prefix)
+        if kind in ("objects", "stored_objects"):
+            return self._objects(kind, filters, limit, prefix)
+        sources: dict[str, Callable[[], tuple[ClusterView, Rows]]] = {
+            "actors": self._actors,
+            "jobs": self._jobs,
+            "nodes": self._node_rows,
+            "placement_groups": self._placement_groups,
+            "workers": self._workers,
+            "cluster_events": self._events,
+            "runtime_envs": lambda: self._of_nodes(q.ListRuntimeEnvs(), lambda answer: answer["runtime_envs"]),
+            "drivers": lambda: self._of_nodes(q.GetStatus(gcs=False), lambda answer: answer["drivers"]),
+            "leases": lambda: self._of_nodes(q.GetStatus(gcs=False), lambda answer: answer["leases"]),
+        }
+        view, found = sources[kind]()
+        found = _matching(found, filters)
+        if kind in _END_EVENTS:
+            self._add_times(kind, view, found[:limit])
+        return {"rows": found[:limit], "total": len(found), "silent": [], **view.caveats()}
+
+    def _objects(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        """Lists the references of all processes (`objects`), or the contents of all stores (`stored_objects`)."""
+        view = self._nodes.view()
+        listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
+        unlisted = 0
+        if kind == "objects" and not filters and not prefix:
+            answers = self._nodes.ask_first(view, q.GetMemory, listed, limit, _reference_keys)
+            unlisted = _unlisted_references(answers)
+        else:
+            ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
+            answers = self._nodes.ask(view, q.GetMemory(listed, prefix or next(ids, ""), inline=kind == "objects"))
+        found = _matching(rows.references(answers) if kind == "objects" else _stored_objects(answers), filters)
+        if kind == "stored_objects":
+            _add_holders(found[:limit], answers)
+        return {"rows": found[:limit], "total": len(found) + unlisted, "silent": _silent(answers), **view.caveats()}
+
+    def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
+        hosts = {row["node_id"] for row in found}
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in hosts]
+        key = kind_of(kind).id_key
+        starts = self._nodes.start_times(view)
+        ended = {row[key] for row in found if row["state"] == "DEAD"}
+        events = read_history(self._connection) if ended else []
+        ends = {x[key]: round(x["time_s"] * 1000) for x in events if x["kind"] in _END_EVENTS[kind] and x[key] in ended}
+        for row in found:
+            row["start_time_ms"], row["end_time_ms"] = starts.get(row[key]), ends.get(row[key])
+
+    def _tasks(self, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        filters = [
+            Filter(x.key, _TASK_STATES.get(x.values, x.values), x.negated) if x.key == "state" else x for x in filters
+        ]
+        query = TaskQuery(filters, limit, prefix)
+        view = self._nodes.view(optional=(Table.ACTORS,))
+        answers = self._nodes.ask_first(
+            view, lambda count: q.ListTasks(query.filters, count, prefix), limit, limit, task_rows.sort_keys
+        )
+        others = _creations(view)
+        if view.tables:
+            others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
+        found, total = task_rows.merge([each for _, each in answers], others, query)
+        listed = list(map(msgspec.structs.asdict, found))
+        return {"rows": listed, "total": total, "silent": _silent_owners(answers), **view.caveats()}
+
+    def _actors(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.ACTORS)
+        nodes = NodeTable(view.records(Table.NODES))
+        found = [rows.actor(record, nodes) for record in view.records(Table.ACTORS)]
+        return view, sorted(found, key=lambda row: row["state"] == "DEAD")
+
+    def _jobs(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.JOBS)
+        records = view.records(Table.JOBS)
+        submitted = JobTable(self._connection).submissions(without_leader=bool(view.note))
+        found = job_rows(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
+        found = with_costs(self._connection, found)
+        return view, sorted(found, key=lambda row: (row["state"] == "FINISHED", -(row["start_time"] or 0)))
+
+    def _node_rows(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.NODES)
+        heads, peers = self._nodes.head_view(view)
+        found = [rows.node(record, heads, peers) for record in view.records(Table.NODES)]
+        return view, sorted(found, key=lambda row: row["state"] == "DEAD")
+
+    def _placement_groups(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.PLACEMENT_GROUPS)
+        found = map(rows.placement_group, view.records(Table.PLACEMENT_GROUPS))
+        return view, sorted(found, key=lambda row: row["state"] == "REMOVED")
+
+    def _workers(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(optional=(Table.WORKER_FAILURES,))
+        return view, rows.workers(self._nodes.ask(view, q.GetStatus(gcs=False)), view.records(Table.WORKER_FAILURES))
+
+    def _events(self) -> tuple[ClusterView, Rows]:
+        events = list(enumerate(read_history(self._connection)))
+        return ClusterView({}, "", []), [rows.cluster_event(index, event) for index, event in reversed(events)]
+
+    def _of_nodes(self, query: NodeQuery[A], rows_in: Callable[[A], Rows]) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view()
+        answers = self._nodes.ask(view, query)
+        return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in rows_in(answer)]
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+
+    def status(self) -> Row:
+        """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`.
+        `waits` and `deadlocks` say why work waits."""
+        view = self._nodes.view(optional=waits.TABLES)
+        readers = view.nodes[:2]  # the second stands in if the first does not answer
+        statuses = [each for _, each in self._nodes.ask_some(view, lambda node: q.GetStatus(gcs=node in readers))]
+        gcs = [each["gcs"] for each in statuses]
+        answers: Rows = [{key: value for key, value in each.items() if key != "gcs"} for each in statuses]
+        cluster = {
+            "resources": {key: _sum(each["resources"][key] for each in answers) for key in ("total", "available")},
+            "store": _sum(each["store"] for each in answers),
+        }
+        first = next(filter(None, gcs), None)
+        whole = {"gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
+        in_use = [bytes.fromhex(each["node"]["node_id"]) for each in answers if each["drivers"] or each["leases"]]
+        whole |= waits.WaitReport(self._connection, view).of_cluster(in_use)
+        return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
+
+    def add_explanations(self, kind: str, answer: Row) -> None:
+        """Adds an `explanation` to the first rows of `list` or `get` whose work waits for other work."""
+        silent = {row["node_id"] for row in answer["unanswered"]}
+        has_leader = "note" not in answer and "" not in silent  # Without one, each read of the GCS takes seconds.
+        if has_leader and (waiting := waits.unsettled(kind, answer["rows"])):
+            view = self._nodes.view(optional=waits.TABLES)
+            view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
+            waits.WaitReport(self._connection, view).add_explanations(kind, waiting)
+
+    def pending(self, limit: int = LIMIT) -> Row:
+        """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""
+        view = self._nodes.view()
+        query = q.GetPending(check_limit(limit))
+        answers = self._nodes.ask_some(view, lambda node: query)
+        found: Rows = []
+        blocked: Rows = []
+        total = 0
+        for node, answer in answers:
+            for process in answer["processes"]:
+                if (said := process["answer"]) is not None:
+                    name = f"{process['kind']} {process['pid']}"
+                    node_id = node.node_id.hex()
+                    total += said["total"]
+                    found += [{"owner": name, "owner_node_id": node_id, **row} for row in said["rows"]]
+                    blocked += [{"process": name, "node_id": node_id, **row} for row in said["blocked"]]
+        self._tell_running_calls(found)
+        return {"rows": found, "total": total, "blocked": blocked, "silent": _silent(answers), **view.caveats()}
+
+    def _tell_running_calls(self, pending: Rows) -> None:
+        """An owner does not know whether its actor has started a call. The list of tasks does."""
+        if calls := [row for row in pending if row["waits"] == SENT_TO_ACTOR]:
+            wanted = [Filter("type", (ACTOR_TASK.lower(),)), Filter("state", (RUNNING.lower(),))]
+            answer = self._tasks(wanted, LIMIT_MAX, "")
+            pids = {row["task_id"]: row["worker_pid"] for row in answer["rows"]}
+            for row in calls:
+                if row["task_id"] in pids:
+                    row["waits"] = f"running on worker pid {pids[row['task_id']]}"
+                elif not (answer["silent"] or answer["unanswered"]):
+                    row["waits"] = QUEUED_IN_ACTOR
+
+    def memory(self, limit: int = LIMIT) -> Row:
+        """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""
+        query = q.GetMemory(max(check_limit(limit), REFERENCES_MIN))
+        view = self._nodes.view()
+
+        def poll() -> Row:
+            answers = [each for _, each in self._nodes.ask_some(view, lambda node: query)]
+            return memory_report.build(*answers, complete=not view.unanswered)
+
+        report = poll()
+        for _ in range(RECHECKS):
+            if report["problems"]:
+                system.sleep(RECHECK_S)  # lets messages in flight arrive
+                report = memory_report.confirmed(report, poll())
+        return report | {"objects": report["objects"][:limit]} | view.caveats()
+
+    def stacks(self, pid: int | None = None, node_id: str = "") -> Row:
+        """The stacks of all drivers and workers, or of those with `pid` or on the nodes with this id prefix."""
+        view = self._nodes.view()
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex().startswith(node_id.lower())]
+        if not view.nodes:
+            raise FtrayError(f"no live node has an id that starts with {node_id!r:.100}: see `ftray list nodes`")
+        answers = self._nodes.ask(view, q.GetStacks(pid))
+        view.unanswered[:] = [row for row in view.unanswered if "has the process id" not in row["error"]]
+        if not answers and not view.unanswered:
+            raise FtrayError(f"no driver or worker of this cluster has the process id {pid}")
+        processes = [
+            row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
+            for node, answer in answers
+            for row in answer["processes"]
+        ]
+        return {"node_id": answers[0][1]["node_id"] if answers else "", "processes": processes, **view.caveats()}
+
+    def timeline(self) -> Row:
+        """`nodes`: each node's recent events, for `api.timeline.trace_of`."""
+        view = self._nodes.view()
+        answers = self._nodes.ask_some(view, lambda node: q.GetTimeline(TIMELINE_EVENTS_MAX))
+        return {"nodes": [each for _, each in answers], **view.caveats()}
+
+
+def _matching(found: Rows, filters: Sequence[Filter]) -> Rows:
+    return [row for row in found if all(_admits(each, row) for each in filters)]
+
+
+def _named(kind: str, listed: Rows, identifier: str) -> Rows:
+    """The live rows with this name, or else the last row that had it."""
+    name_key = kind_of(kind).name_key
+    found = [row for row in listed if name_key and row[name_key] == identifier]
+    if kind == "nodes":
+        found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
+    if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
+        found = [row for row in found if row["type"] == "SUBMISSION"]
+    return [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
+
+
+def _admits(condition: Filter, row: Row) -> bool:
+    """A filter on `state` takes the GCS's name for it too."""
+    verdicts = [condition.admits(row.get(condition.key))]
+    if condition.key == "state" and "gcs_state" in row:
+        verdicts.append(condition.admits(row["gcs_state"]))
+    return all(verdicts) if condition.negated else any(verdicts)
+
+
+def _creations(view: ClusterView) -> list[TaskRow]:
+    nodes = NodeTable(view.records(Table.NODES))
+    return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
+
+
+def _unlisted_references(answers: Answers[Memory]) -> int:
+    said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
+    return sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
+
+
+def _reference_keys(answer: Memory) -> list[list[int]]:
+    return [[-row["size_bytes"] for row in x["answer"]["rows"]] for x in answer["processes"] if x["answer"]]
+
+
+def _stored_objects(answers: Answers[Memory]) -> Rows:
+    return [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer["objects"]]
+
+
+def _add_holders(stored: Rows, answers: Answers[Memory]) -> None:
+    if not stored:
+        return
+    ids = {row["object_id"] for row in stored}
+
+    def wanted(found: Rows) -> Rows:
+        return [row for row in found if row["object_id"] in ids]
+
+    for _, answer in answers:
+        answer["objects"] = wanted(answer["objects"])
+        for said in filter(None, (each["answer"] for each in answer["processes"])):
+            said["rows"] = wanted(said["rows"])
+    report = memory_report.build(*(each for _, each in answers), complete=False)
+    holders = {each["object_id"]: each["holders"] for each in report["objects"]}
+    for row in stored:
+        row["holders"] = holders.get(row["object_id"], [])
+
+
+def _silent(answers: Answers[Processes]) -> list[str]:
+    return [f"{x['kind']} {x['pid']}: {x['error']}" for _, each in answers for x in each["processes"] if x["error"]]
+
+
+def _silent_owners(answers: Answers[q.NodeTasks]) -> list[str]:
+    return [f"{x.kind} {x.pid}: {x.error}" for _, each in answers for x in each.processes if x.error]
+
+
+def _sum(amounts: Iterable[Row]) -> Row:
+    total: Counter[str] = Counter()
+    for each in amounts:
+        total.update({key: value for key, value in each.items() if isinstance(value, int | float)})
+    return dict(total)

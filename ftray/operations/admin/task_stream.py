@@ -1,0 +1,99 @@
+"""The task stream of a whole cluster, and the attempts of one task.
+
+Role: shell around `wire/task_stream.py`. It keeps nothing. Times are those of the nodes' clocks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from ftray.base.wire.node_queries import GetTaskStream, ListAttempts
+from ftray.base.wire.task_reports import WORKER_LOST
+from ftray.base.wire.task_stream import COLUMNS, KINDS, LOST, REPEATED, NodeStream, Stream, merged
+from ftray.gcs.state.rows import describe_cause
+from ftray.gcs.state.tables import ActorRecord, NodeRecord, Table, WorkerFailureRecord
+from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.nodes import Nodes
+
+TIMEOUT_S = 3.0
+
+
+def read_stream(
+    connection: ClusterConnection,
+    window_s: float,
+    node_id: str,
+    limit: int,
+    job_ids: Sequence[str] = (),
+    period: tuple[float, float] | None = None,
+) -> dict[str, Any]:
+    """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
+    nodes = Nodes(connection, TIMEOUT_S)
+    view = nodes.view(optional=(Table.ACTORS,))
+    answers = [answer for _, answer in nodes.ask(view, GetTaskStream(window_s, period, list(job_ids)))]
+    silent = [process for answer in answers for process in answer.silent]
+    stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit, period)
+    hostnames = {node.node_id.hex(): node.hostname for node in view.records(Table.NODES)}
+    for lane in stream["lanes"]:
+        lane["hostname"] = hostnames.get(lane["node_id"], "")
+    stream["lanes"].sort(key=lambda lane: lane["hostname"])
+    return {**stream, "silent": silent, "now_s": time.time(), **view.caveats()}
+
+
+def actors_by_process(actors: Iterable[ActorRecord]) -> dict[tuple[str, int], dict[str, str]]:
+    """The actor whose latest process has this node id and process id."""
+    return {
+        (x.node_id.hex(), x.pid): {"actor_id": x.actor_id.hex(), "class_name": x.class_name} for x in actors if x.pid
+    }
+
+
+def lanes_of(
+    answers: Iterable[NodeStream],
+    actors: Mapping[tuple[str, int], dict[str, str]],
+    node_id: str,
+    limit: int,
+    period: tuple[float, float] | None = None,
+) -> dict[str, Any]:
+    """The `lanes` of up to `limit` of the `total` workers on the nodes whose ids start with `node_id`, from `start_s`
+    to `end_s`. Those with lost or repeated work are preferred, and then the busiest."""
+    stream = Stream(0.0)
+    for answer in answers:
+        for key, spans in answer.spans:
+            if key[0].startswith(node_id):
+                stream.spans[key] += spans
+    ranks: dict[tuple[str, int], tuple[bool, float]] = {}
+    for (node, pid, kind), spans in stream.spans.items():
+        troubled, busy_s = ranks.get((node, pid), (False, 0.0))
+        ranks[node, pid] = troubled or kind in (LOST, REPEATED), busy_s + sum([each.busy_s for each in spans])
+    start_s, end_s = period or stream.period()
+    lanes = []
+    for node, pid in sorted(sorted(ranks, key=ranks.__getitem__, reverse=True)[:limit]):
+        by_kind = {kind: merged(stream.spans[node, pid, kind], (end_s - start_s) / COLUMNS) for kind in KINDS}
+        lanes.append({"node_id": node, "pid": pid, **actors.get((node, pid), {}), "spans": by_kind})
+    return {"lanes": lanes, "total": len(ranks), "start_s": start_s, "end_s": end_s}
+
+
+def read_attempts(connection: ClusterConnection, task_id: str, owner_node_id: str = "") -> dict[str, Any]:
+    """The ended `attempts` of a task, oldest first, without one that has raised its final error. `owner_node_id` saves
+    asking the other nodes. Raises ValueError, and the errors of `ClusterConnection`."""
+    if len(task_id) != 32 or task_id.strip("0123456789abcdef"):
+        raise ValueError(f"{task_id!r:.100} is not the full id of a task, which has 32 hexadecimal digits")
+    nodes = Nodes(connection, TIMEOUT_S)
+    view = nodes.view(optional=(Table.WORKER_FAILURES,))
+    view.nodes[:] = [each for each in view.nodes if each.node_id.hex().startswith(owner_node_id)]
+    rows = [row for _, each in nodes.ask(view, ListAttempts(task_id)) for row in each]
+    failures: dict[str, WorkerFailureRecord] = {x.worker_id.hex(): x for x in view.records(Table.WORKER_FAILURES)}
+    records: dict[str, NodeRecord] = {x.node_id.hex(): x for x in view.records(Table.NODES)}
+    for row in rows:
+        if row.outcome == WORKER_LOST and not row.reason:  # Its owner saw only that the connection closed.
+            if (failure := failures.get(row.worker_id)) is not None:
+                row.reason = f"its worker died: {describe_cause(failure.cause)}"
+            elif (node := records.get(row.node_id)) is not None and node.cause is not None:
+                row.reason = f"its worker was lost, and its node is dead: {describe_cause(node.cause)}"
+            else:
+                row.reason = "its worker died, left, or could not be reached"
+    rows.sort(key=lambda row: (row.attempt_number, row.end_time_ms))
+    return {"attempts": list(map(msgspec.structs.asdict, rows)), **view.caveats()}

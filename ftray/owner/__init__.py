@@ -1,0 +1,1 @@
+"""The owner of tasks and objects. Every driver and worker has one."""

@@ -1,0 +1,190 @@
+"""Records what an owner loses to faults, how that ends, and which of its tasks fail.
+
+Role: shell, under the runtime's lock. Events are merged here and sent to the raylet, which stores them. A task that
+succeeds at its first attempt never gets here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+
+from ftray.base import system
+from ftray.base.serialization.errors import describe_error
+from ftray.base.wire.messages import RecordHistory
+from ftray.gcs.history.buffer import Buffer
+from ftray.gcs.history.events import NAME_CHARS_MAX, Error, Event, Example, FailedTask, actor_fault, clip, node_fault
+from ftray.gcs.history.losses import Losses
+from ftray.gcs.history.storage import encode_batch
+from ftray.gcs.state.tables import ActorRecord
+from ftray.owner.lineage.comparison import Outcome
+from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.costs import OwnerCosts
+from ftray.owner.tasks.actor_calls import ActorCalls
+from ftray.owner.tasks.costs import Work
+from ftray.owner.tasks.records import TaskRecord
+
+log = logging.getLogger("ftray.worker")
+
+DELAY_MS = 100.0
+DIFFERENCES_MAX = 1_000
+TRACEBACK_CHARS_MAX = 2_000
+
+
+class OwnerHistory:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, costs: OwnerCosts) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._costs = costs
+        self._buffer = Buffer()
+        self._scheduled = False
+        self.tasks = Losses("tasks_interrupted", self._report)
+        self.objects = Losses("objects_lost", self._report)
+        self._differences: set[tuple[str, Outcome]] = set()
+        self._incarnations: dict[bytes, int] = {}
+        self._cut_calls: dict[bytes, list[TaskRecord]] = {}
+        """The calls of each actor's broken channel, until the GCS gives the cause."""
+        self._cut_work: dict[bytes, Work | None] = {}
+        self._actor_faults: dict[bytes, str] = {}
+        """The fault that ended the incarnation to which each actor's calls were sent."""
+
+    def on_incarnations(self, incarnations: Mapping[bytes, int]) -> None:
+        self._incarnations.update(incarnations)
+
+    def fault_of(self, node_id: bytes) -> str:
+        return node_fault(node_id, self._incarnations.get(node_id, 1))
+
+    # --- tasks --------------------------------------------------------------------------------------------------------
+
+    def on_interrupted(self, tasks: Iterable[TaskRecord], fault: str, node_id: bytes) -> None:
+        now_s = system.wall_time()
+        for task in tasks:
+            self.tasks.lose(task.task_id, task.function.name, fault, now_s, node_id)
+
+    def on_ended(self, task: TaskRecord, kind: str = "tasks_retried") -> None:
+        """A task that may have been interrupted has returned, or is abandoned."""
+        if task.task_id in self.tasks.open:
+            self.tasks.settle(task.task_id, kind, system.wall_time())
+
+    def on_failed(self, task: TaskRecord, error: object) -> None:
+        if task.cancelled:
+            self.on_ended(task, "tasks_cancelled")
+            return
+        now_s = system.wall_time()
+        runtime = self._runtime
+        fault = ""
+        place, work_us = task.last_run or (task.actor, None)
+        if work_us is not None:
+            self.on_ended(task)  # It ran to its end: the exception is its own.
+        elif self.tasks.open:
+            fault = self.tasks.settle(task.task_id, "tasks_failed", now_s)
+        if self._buffer.takes_tasks:
+            actor = task.actor
+            ran = actor or place
+            node_id, worker_id = (b"", b"") if ran is None else (ran.node_id, ran.worker_id)
+            failed = FailedTask(
+                task.task_id,
+                clip(task.function.name, NAME_CHARS_MAX),
+                runtime.job_id,
+                runtime.worker_id,
+                task.attempt + 1 - task.unstarted,
+                now_s,
+                Error.clipped(*describe_error(error), TRACEBACK_CHARS_MAX),
+                None if work_us is None else now_s - max(0, work_us) / 1e6,
+                b"" if actor is None else actor.actor_id,
+                node_id,
+                worker_id,
+                getattr(place, "pid", 0) or 0,
+                fault,
+            )
+            self._buffer.add_task(failed)
+        else:
+            self._buffer.omit_tasks(1)
+        self._schedule()
+
+    def on_differed(self, task: TaskRecord, outcome: Outcome) -> None:
+        """Reports that a task's attempts have differed, once for each function and outcome."""
+        name = clip(task.function.name, NAME_CHARS_MAX)
+        runtime = self._runtime
+        if task.options.accept_differences or (name, outcome) in self._differences:
+            return
+        if len(self._differences) >= DIFFERENCES_MAX:
+            self._differences.clear()
+        self._differences.add((name, outcome))
+        if runtime.observer is not None:
+            runtime.observer.on_attempts_differed(task)
+        text = f"{name} gave another result when it ran again: {outcome.value}"
+        place = runtime.node_id, runtime.worker_id, runtime.job_id
+        examples = (Example(task.task_id, name),)
+        self.record(Event(system.wall_time(), "attempts_differed", text, "", *place, examples=examples))
+        if outcome is Outcome.CHANGED:
+            log.warning(
+                "%s returned a different value when it ran again to reconstruct its result. Earlier readers have used "
+                "the first value, and later ones get the new one. If they must agree, make the task deterministic, or "
+                "keep its result with copies=2. If they need not, set accept_differences=True",
+                name,
+            )
+
+    # --- actor calls: the channel breaks before or after the GCS reports why ------------------------------------------
+
+    def on_calls_cut(self, calls: ActorCalls) -> None:
+        actor_id = calls.actor_id
+        self._cut_calls.setdefault(actor_id, []).extend(calls.inflight.values())
+        self._cut_work[actor_id] = self._cut_work.get(actor_id) or self._costs.lost(calls)
+        self._link_calls(actor_id)
+
+    def on_actor_ended(self, record: ActorRecord) -> None:
+        """The incarnation that calls were sent to is over."""
+        self._actor_faults.setdefault(record.actor_id, actor_fault(record, self.fault_of))
+        self._link_calls(record.actor_id)
+
+    def on_calls_survived(self, actor_id: bytes) -> None:
+        """Records that an actor was alive when its calls were cut off: only the channel had broken."""
+        self._costs.add(self._cut_work.pop(actor_id, None), useful=False)
+        self._cut_calls.pop(actor_id, None)
+
+    def forget_actor(self, actor_id: bytes) -> None:
+        """The actor has a new incarnation, or is no longer needed."""
+        self._cut_calls.pop(actor_id, None)
+        self._cut_work.pop(actor_id, None)
+        self._actor_faults.pop(actor_id, None)
+
+    def _link_calls(self, actor_id: bytes) -> None:
+        if (fault := self._actor_faults.get(actor_id)) is not None:
+            calls = self._cut_calls.pop(actor_id, ())
+            work = self._cut_work.pop(actor_id, None)
+            self._costs.add(work if fault else None, useful=False)
+            self.on_interrupted((each for each in calls if fault and not each.cancelled), fault, b"")
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def record(self, event: Event) -> None:
+        self._buffer.add(event)
+        self._schedule()
+
+    def _report(self, now_s: float, kind: str, fault: str, example: Example) -> None:
+        runtime = self._runtime
+        self.record(
+            Event(now_s, kind, "", fault, runtime.node_id, runtime.worker_id, runtime.job_id, examples=(example,))
+        )
+
+    def _schedule(self) -> None:
+        if not self._scheduled and self._raylet.link is not None:
+            self._scheduled = True
+            self._runtime.reactor.call_later(DELAY_MS, self._send)
+
+    def _send(self) -> None:
+        self._scheduled = False
+        batches = self._buffer.take()
+        link = self._raylet.link
+        registered = self._raylet.registered.message
+        if link is not None and registered is not None:
+            for batch in batches.values():
+                link.send(RecordHistory(), encode_batch(batch))
+
+    def close(self) -> None:
+        """Closes the history, because this process is about to exit."""
+        self.tasks.settle_all("tasks_cancelled", system.wall_time())
+        self.objects.settle_all("objects_released", system.wall_time())
+        self._send()

@@ -1,0 +1,89 @@
+"""The unfinished tasks and actor calls of one owner, and the only code that changes their states.
+
+Role: pure. A task is in the table from its submission to its end, so finding one takes one lookup. Concurrent attempts
+share their task's id, and are not in it. A change that `TRANSITIONS` does not list is a bug in ftray.
+
+Rejected: deriving a task's state from the container that holds it (each lookup searched ten, and a task that waited in
+a callback was in none, so it could not be listed or cancelled).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.states import ENDED, NEW, SENT, TRANSIENT, TRANSITIONS, WAITING, TaskState
+
+
+class IllegalMoveError(AssertionError):
+    def __init__(self, task: TaskRecord, state: TaskState) -> None:
+        super().__init__(
+            f"task {task.task_id.hex()} ({task.function.name}) cannot go from {task.state.name} to {state.name}. "
+            "This is a bug in ftray; please report it"
+        )
+
+
+def _kind(before: TaskState, after: TaskState) -> str:
+    if WAITING in (before, after) or (before, after) == (NEW, ENDED):
+        return _RARE
+    return _ENTERS if before is NEW else _LEAVES if after is ENDED else _STAYS
+
+
+_STAYS = "stays"
+_ENTERS = "enters"
+_LEAVES = "leaves"
+_RARE = "rare"
+_KINDS = {before: {after: _kind(before, after) for after in row} for before, row in TRANSITIONS.items()}
+"""What each legal move means for the table. Each task makes several, so they are worked out once."""
+
+
+class TaskTable:
+    __slots__ = ("by_id", "waiting")
+
+    def __init__(self) -> None:
+        self.by_id: dict[bytes, TaskRecord] = {}
+        """The unfinished tasks, in the order of their submission."""
+        self.waiting = 0
+        """How many tasks and attempts are WAITING."""
+
+    def move(self, task: TaskRecord, state: TaskState) -> None:
+        kind = _KINDS[task.state].get(state)
+        if kind is _STAYS:
+            pass
+        elif kind is _ENTERS:
+            if task.original is None:
+                self.by_id[task.task_id] = task
+        elif kind is _LEAVES:
+            if self.by_id.get(task.task_id) is task:  # else it is an attempt
+                del self.by_id[task.task_id]
+        elif kind is _RARE:
+            self._count(task, state)
+        else:
+            raise IllegalMoveError(task, state)
+        task.state = state
+
+    def _count(self, task: TaskRecord, state: TaskState) -> None:
+        self.waiting += (state is WAITING) - (task.state is WAITING)
+        if task.original is None and task.state is NEW and state is not ENDED:
+            self.by_id[task.task_id] = task
+        elif state is ENDED and self.by_id.get(task.task_id) is task:
+            del self.by_id[task.task_id]
+
+    def park(self, task: TaskRecord, state: TaskState, reason: str) -> None:
+        """Makes a task DEFERRED, THROTTLED, PAUSED or RETURNED. `reason` says what the task waits for."""
+        if task.state is not state:
+            self.move(task, state)
+        task.reason = reason
+
+    def abandon(self, task: TaskRecord) -> None:
+        """Ends a task whose record lives on, as an attempt whose results do not count."""
+        del self.by_id[task.task_id]
+        task.original = replace(task, state=ENDED)
+
+    def find(self, task_id: bytes) -> TaskRecord | None:
+        """An unfinished task. Not one whose next state a caller up the stack is deciding, nor a cancelled one that no
+        worker has."""
+        task = self.by_id.get(task_id)
+        if task is None or task.state in TRANSIENT or (task.cancelled and task.state is not SENT):
+            return None
+        return task
