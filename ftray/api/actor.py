@@ -223,7 +223,7 @@ class ActorClass(Makes[T, P]):
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
         if core.checkpoints is not None:
-            from ftray.features.checkpoints.api.functions import export_actor, number_actor
+            from ftray.api.checkpoints.functions import export_actor, number_actor
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
@@ -243,7 +243,7 @@ class ActorClass(Makes[T, P]):
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
                 if watched is not None:
-                    from ftray.features.checkpoints.api.evidence import describe_actor
+                    from ftray.api.checkpoints.evidence import describe_actor
 
                     describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
@@ -496,7 +496,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     if found is None:
         raise ValueError(f"no live actor is named {name!r} in namespace {wanted!r}")
     if core.checkpoints is not None:
-        from ftray.features.checkpoints.api.evidence import on_actor_found
+        from ftray.api.checkpoints.evidence import on_actor_found
 
         on_actor_found(core, name, wanted, found._ftray_ref.binary()[: -len(INDEX0)])
     return found

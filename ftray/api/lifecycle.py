@@ -627,7 +627,7 @@ def _start_session(
     _session = Session(core, info, None)
     atexit.register(shutdown)
     if checkpoint_dir:
-        from ftray.features.checkpoints.api.functions import begin
+        from ftray.api.checkpoints.functions import begin
 
         try:
             begin(core, checkpoint_dir)

@@ -42,8 +42,8 @@ from ftray.worker.execution.variables import CHANGES
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
     from ftray.api.calls.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
+    from ftray.api.checkpoints.functions import Submitter
     from ftray.api.graphs import FunctionNode
-    from ftray.features.checkpoints.api.functions import Submitter
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class"))
 """Attributes of a remote function that are set late."""
@@ -203,7 +203,7 @@ class RemoteFunction(Runs[F]):
             return self._ftray_export(core)
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
-            from ftray.features.checkpoints.api.functions import bind
+            from ftray.api.checkpoints.functions import bind
 
             checkpointing = bind(core, self._function, self._options, snapshot.of_checkpoints, RemoteFunction)
         try:

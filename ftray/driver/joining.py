@@ -148,7 +148,7 @@ def join(
         interrupts.install(core.runtime.run_in_loop, core.runtime.inside)
         core.runtime.start_loop(PlainLoop(core.runtime.reactor))
         if checkpoint_dir:
-            from ftray.features.checkpoints.api.functions import begin
+            from ftray.api.checkpoints.functions import begin
 
             begin(core, checkpoint_dir)
         if submitted is not None:

@@ -97,7 +97,7 @@ def _drive(folder: str, arguments: list[str], variables: dict[str, str], log: st
 PRELOADED = (
     "ftray.api.lifecycle",
     "ftray.driver.joining",
-    "ftray.features.checkpoints.api.functions",
+    "ftray.api.checkpoints.functions",
     "ftray.api.remote_function",
 )
 

@@ -129,7 +129,7 @@ class KeeperClient:
         is_of_earlier_run = not first.rank
         if data and turn is not None and turn.checkpoint is not None:
             # Only jobs with checkpoints import their modules.
-            from ftray.features.checkpoints.api.progress_evidence import may_continue
+            from ftray.api.checkpoints.progress_evidence import may_continue
 
             if not may_continue(self._core, turn.checkpoint[0], values.basis, is_of_earlier_run):
                 return Values()
@@ -161,7 +161,7 @@ class KeeperClient:
         if (turn := self._turn(keeper, saves=True, digest=digest)) is None:
             return True
         if self._core.checkpoints is not None:
-            from ftray.features.checkpoints.api.progress_evidence import commit_basis
+            from ftray.api.checkpoints.progress_evidence import commit_basis
 
             values.basis = commit_basis(self._core, turn.checkpoint[0] if turn.checkpoint else None)
         if turn.checkpoint is None and self._warns_of_restart:

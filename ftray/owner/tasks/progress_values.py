@@ -7,7 +7,7 @@ two forms:
 - With keys: `KEYED`, and then records, of which the last one of each key counts. A save may therefore append one record
   instead of sending the other keys again.
 
-The *basis* is the evidence of a checkpointed call (`checkpoints/api/progress_evidence.py`).
+The *basis* is the evidence of a checkpointed call (`api/checkpoints/progress_evidence.py`).
 """
 
 from __future__ import annotations

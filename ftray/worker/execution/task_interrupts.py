@@ -30,10 +30,7 @@ from ftray.worker.execution.state import WorkerState
 
 RETRY_S = Backoff(0.001, 0.02, factor=1.5)
 NO_THREAD_RETRY_MS = 50.0
-FTRAY_MODULES = (
-    *RUNTIME_MODULES, "ftray.store.", "ftray.raylet.scheduling.", "ftray.api.", "ftray.driver.",
-    "ftray.features.checkpoints.api.",
-)  # fmt: skip
+FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.raylet.scheduling.", "ftray.api.", "ftray.driver.")
 
 
 def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) -> bool:

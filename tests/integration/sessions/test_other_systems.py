@@ -24,7 +24,7 @@ root = pathlib.Path(ftray.__file__).parent
 patterns = (
     "*.py", "base/*.py", "api/**/*.py", "driver/*.py", "driver/local/*.py", "operations/admin/*.py", "dag/*.py",
     "experimental/*.py", "util/*.py", "util/multiprocessing/*.py", "util/state/*.py", "compat/*.py",
-    "features/checkpoints/api/*.py", "base/serialization/memory.py",
+    "base/serialization/memory.py",
 )
 for pattern in patterns:
     for path in root.glob(pattern):

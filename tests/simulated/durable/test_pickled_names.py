@@ -94,7 +94,7 @@ _Placeholder("refused").exec_module(sys.modules.setdefault("ray.data", types.Mod
 library = sys.modules["library"] = types.ModuleType("library")
 library.compiled = type("Compiled", (), {"__module__": None, "__reduce__": lambda self: "compiled"})()
 assert deserialize(serialize(library.compiled).to_bytes()) is library.compiled
-assert "ftray.features.checkpoints.api.functions" not in sys.modules
+assert "ftray.api.checkpoints.functions" not in sys.modules
 """
 
 

@@ -292,7 +292,7 @@ def test_checkpointed_charges_are_skipped_only_for_the_same_till(monkeypatch):
     restarted = replace(scenario([], Fault(FaultKind.KILL_DRIVER, "pause", 1, 100.0), pause_ms=150.0), program=program)
     report = passed(restarted)
     assert times_ms(report, "the driver is restarted") < times_ms(report, "reused 3 of 3")
-    monkeypatch.setattr("ftray.features.checkpoints.api.footprints._Cluster.why_lost", lambda cluster, actor: "")
+    monkeypatch.setattr("ftray.api.checkpoints.footprints._Cluster.why_lost", lambda cluster, actor: "")
     assert "has delivered [0, 0], not [0, 1]" in run_scenario(restarted).message
 
 

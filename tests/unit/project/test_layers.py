@@ -182,7 +182,7 @@ API_GROUPS = (
     "ftray.api.cluster",
     "ftray.api.display",
     "ftray.driver",
-    "ftray.features.checkpoints.api",
+    "ftray.api.checkpoints",
     "ftray.operations.client.program",
 )
 """Packages that group the modules of one layer by subject."""
@@ -313,7 +313,6 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     CLIENT_TRANSPORT: (*CORE, "ftray.raylet.session"),
     "ftray.operations.client.program": ("ftray.api", CLIENT_TRANSPORT, *BELOW_API),
     "ftray.operations.client.proxy": ("ftray.api", CLIENT_TRANSPORT, *BELOW_API),
-    "ftray.features.checkpoints.api": ("ftray.api", *BELOW_API),
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.dag": ("ftray.api",),
     "ftray.experimental": ("ftray.api", *BELOW_API),

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from functools import partial
 
+from ftray.api.checkpoints.evidence import caller_of, probe
+from ftray.api.checkpoints.footprints import checks_for
 from ftray.api.remote_function import RemoteFunction
 from ftray.features.checkpoints import formats
-from ftray.features.checkpoints.api.evidence import caller_of, probe
-from ftray.features.checkpoints.api.footprints import checks_for
 from ftray.features.checkpoints.footprints import records
 from ftray.features.checkpoints.footprints.records import EMPTY, Footprint, Union
 from ftray.features.checkpoints.formats import KEY_BYTES, Record

@@ -20,14 +20,7 @@ import msgspec
 
 from ftray.api.calls.arguments import serialize_code
 from ftray.api.calls.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
-from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.base import system
-from ftray.base.pickled_names import stable_name
-from ftray.base.serialization.codec import Serialized, serialize
-from ftray.base.serialization.reductions import Call as LoadsAs
-from ftray.exceptions import SerializationError
-from ftray.features.checkpoints import class_ids, results
-from ftray.features.checkpoints.api.evidence import (
+from ftray.api.checkpoints.evidence import (
     caller_of,
     examine,
     probe,
@@ -36,8 +29,15 @@ from ftray.features.checkpoints.api.evidence import (
     substitute,
     witness_of,
 )
-from ftray.features.checkpoints.api.footprints import checks_for, examine_files, on_actor_call
-from ftray.features.checkpoints.api.function_keys import Code, first_hasher, hash_arguments
+from ftray.api.checkpoints.footprints import checks_for, examine_files, on_actor_call
+from ftray.api.checkpoints.function_keys import Code, first_hasher, hash_arguments
+from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.base import system
+from ftray.base.pickled_names import stable_name
+from ftray.base.serialization.codec import Serialized, serialize
+from ftray.base.serialization.reductions import Call as LoadsAs
+from ftray.exceptions import SerializationError
+from ftray.features.checkpoints import class_ids, results
 from ftray.features.checkpoints.calls import Call, Function
 from ftray.features.checkpoints.fingerprint import (
     SCALARS,

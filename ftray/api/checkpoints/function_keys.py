@@ -11,8 +11,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from ftray.api.checkpoints.evidence import code_hasher, substitute
 from ftray.base.hash_seed import SEED_VARIABLE, format_seed
-from ftray.features.checkpoints.api.evidence import code_hasher, substitute
 from ftray.features.checkpoints.calls import History, Key
 from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, combine
 from ftray.features.checkpoints.first_keys import FirstFingerprinter

@@ -11,9 +11,9 @@ from functools import partial
 import msgspec
 
 from ftray.api.calls.actor_facts import HandleFacts
+from ftray.api.checkpoints.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
-from ftray.features.checkpoints.api.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
 from ftray.features.checkpoints.footprints.checks import FootprintChecks, has_uploads
 from ftray.features.checkpoints.footprints.contents import status_of
 from ftray.features.checkpoints.footprints.paths import Roots
