@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.operations.waits.cycles import Rule, impossible_events, knots, reachable
+from ftray.raylet.waits.cycles import Rule, impossible_events, knots, reachable
 
 EVENTS = range(8)
 events = st.sampled_from(EVENTS)

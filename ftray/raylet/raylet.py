@@ -36,13 +36,13 @@ from ftray.base.wire.store_messages import (
     TasksThrottled,
 )
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits
+from ftray.base.wire.wait_queries import FactsWanted
 from ftray.features.durable.node.maintenance import CopyMaintenance, replica_candidates
 from ftray.features.durable.node.replica import HeadDirectory, StateReplica
 from ftray.features.succession.logic.node import REPLIES, REQUESTS
 from ftray.features.succession.node.service import Succession, View
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
-from ftray.operations.waits.facts import FactsWanted
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.job_file_handover import FileHandover
 from ftray.raylet.admin.job_logs import JobLogQueries

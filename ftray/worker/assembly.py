@@ -16,9 +16,8 @@ import msgspec
 from ftray.base.serialization.codec import set_default_ref_loader
 from ftray.base.wire.messages import ClientQuery, ClientReply, ReportAtExit
 from ftray.base.wire.queries import Handlers
+from ftray.base.wire.wait_queries import Notice, ProcessFacts, ProcessFactsWanted, Spilled
 from ftray.gcs.client import GcsClient
-from ftray.operations.waits.facts import ProcessFacts, ProcessFactsWanted
-from ftray.operations.waits.notices import Notice, Spilled
 from ftray.owner.shell.core import Core
 from ftray.owner.shell.rpc import import_paths
 from ftray.owner.shell.rpc.gcs_access import GcsAccess

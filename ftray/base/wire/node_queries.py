@@ -1,7 +1,7 @@
 """The queries that a raylet answers, for the CLI, the dashboard, drivers and other nodes.
 
 Role: pure data. `queries.py` has the rules, `query_answers.py` the types of the plain answers, and
-`raylet/raylet.py` registers the handlers. The queries about waits are declared in `ftray/operations/waits`.
+`raylet/raylet.py` registers the handlers. The queries about waits are in `wait_queries.py`.
 
 A node imports this module for its first query, not when it starts. The types of answers are imported where they are
 decoded.

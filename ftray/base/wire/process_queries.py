@@ -1,6 +1,6 @@
 """The queries that a raylet sends to its drivers and workers (`worker/diagnostics/introspection.py`).
 
-Role: pure data. `queries.py` has the rules. The queries about waits are declared in `ftray/operations/waits`.
+Role: pure data. `queries.py` has the rules. The queries about waits are in `wait_queries.py`.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ftray.base.ids import BUNDLE, group_among, plain_resource
+from ftray.base.ids import BUNDLE, group_among, plain_resource, short
 from ftray.base.wire.filters import Filter, check_limit
 
 NORMAL_TASK = "NORMAL_TASK"
@@ -339,3 +339,24 @@ def add_count(counts: Counts, function: str, task_type: str, state: str, count: 
 
 def count_rows(counts: Counts) -> CountRows:
     return [(*key, count) for key, count in counts.items()]
+
+
+def with_reason(name: str, reason: str) -> str:
+    return f"{name}, {reason}" if reason.startswith(("running", "queued")) else f"{name}, which {reason}"
+
+
+def amounts(resources: Iterable[tuple[str, float]]) -> str:
+    """Names the resources of a placement group as the program does."""
+    given = dict(resources)
+    plain = {plain_resource(name): amount for name, amount in given.items()}
+    group_id = group_among(given)
+    if group_id and len(plain) > 1:
+        plain.pop(BUNDLE, None)
+    text = ", ".join(_amount(name, amount) for name, amount in plain.items()) or "nothing"
+    return f"{text} in placement group {short(group_id)}" if group_id else text
+
+
+def _amount(name: str, amount: float) -> str:
+    if name == "memory" and amount >= 1 << 20:
+        return f"{amount / (1 << 20):,.0f} MiB of memory"
+    return f"{amount:g} {name}"

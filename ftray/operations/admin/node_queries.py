@@ -22,9 +22,9 @@ from ftray.base.wire.handshake import ROLE_TOOL
 from ftray.base.wire.messages import Message, ToolQuery, ToolReply
 from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.wait_queries import FactsWanted
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
-from ftray.operations.waits.facts import FactsWanted
 
 A = TypeVar("A")
 

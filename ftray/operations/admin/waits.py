@@ -10,14 +10,14 @@ from contextlib import suppress
 
 from ftray.base import system
 from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, SUBMITTED_TO_WORKER
+from ftray.base.wire.wait_queries import FactsWanted, NodeFacts, Process, ProcessFacts, Work
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, GroupState, Table
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.nodes import ClusterView, Nodes
 from ftray.operations.admin.rows import Row
-from ftray.operations.waits.facts import FactsWanted, NodeFacts, Process, ProcessFacts, Work
-from ftray.operations.waits.graph import ActorStarts, Event, GroupIsPlaced
-from ftray.operations.waits.survey import Survey
+from ftray.raylet.waits.graph import ActorStarts, Event, GroupIsPlaced
+from ftray.raylet.waits.survey import Survey
 
 TABLES = (Table.ACTORS, Table.PLACEMENT_GROUPS)
 """The tables that the view must have."""

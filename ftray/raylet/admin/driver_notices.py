@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ftray.base.wire.queries import NodeQuery
+from ftray.base.wire.wait_queries import Notice
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import JobRecord, Record, Table
-from ftray.operations.waits.notices import Notice
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.worker_queries import WorkerQueries

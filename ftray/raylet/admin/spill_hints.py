@@ -11,7 +11,7 @@ from functools import partial
 
 from ftray.base.ids import object_id_of
 from ftray.base.wire.queries import NodeQuery
-from ftray.operations.waits.notices import Notice, Spilled
+from ftray.base.wire.wait_queries import Notice, Spilled
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Clients

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ftray.base.ids import plain_resource
-from ftray.operations.waits.facts import (
+from ftray.base.wire.wait_queries import (
     FactsWanted,
     Holder,
     NodeFacts,

@@ -13,14 +13,13 @@ from functools import partial
 from itertools import islice
 
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits, WaitsExplained
+from ftray.base.wire.wait_queries import NodeFacts, Notice, Process, Work
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Record, Table
-from ftray.operations.waits.facts import NodeFacts, Process, Work
-from ftray.operations.waits.notices import Notice
-from ftray.operations.waits.survey import Survey
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Client
+from ftray.raylet.waits.survey import Survey
 
 SURVEY_MAX_MS = 20_000.0
 SUBJECTS_MAX = 16

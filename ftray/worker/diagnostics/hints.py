@@ -9,7 +9,7 @@ import logging
 
 from ftray.base import system
 from ftray.base.wire.text import visible
-from ftray.operations.waits.notices import Notice, Spilled
+from ftray.base.wire.wait_queries import Notice, Spilled
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.waiting import GetWaiter
 

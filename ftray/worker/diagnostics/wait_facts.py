@@ -1,4 +1,4 @@
-"""Reports what this process waits for, what it runs, and the state of the work that it owns (`waits/facts.py`).
+"""Reports what this process waits for, what it runs, and the state of the work that it owns (`wait_queries.py`).
 
 Role: shell, under the runtime's lock. It never scans all tasks, so an owner of millions answers quickly.
 """
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from ftray.base import system
 from ftray.base.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, return_id
 from ftray.base.wire.text import visible
-from ftray.operations.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
+from ftray.base.wire.wait_queries import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
 from ftray.owner.shell.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.state import Runtime

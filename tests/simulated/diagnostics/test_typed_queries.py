@@ -10,9 +10,8 @@ import ftray
 from ftray.api.context import ask_node, ask_raylet
 from ftray.base.wire import node_queries, process_queries
 from ftray.base.wire.queries import TypedQuery
+from ftray.base.wire.wait_queries import FactsWanted, Notice, ProcessFactsWanted, Spilled
 from ftray.exceptions import FtrayError
-from ftray.operations.waits.facts import FactsWanted, ProcessFactsWanted
-from ftray.operations.waits.notices import Notice, Spilled
 from ftray.owner.shell.core import get_core
 from ftray.raylet.admin.driver_notices import Delivery
 from ftray.raylet.admin.spill_hints import SpilledForOwner

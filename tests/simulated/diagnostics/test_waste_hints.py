@@ -9,7 +9,7 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray.operations.waits.waste import Streaks
+from ftray.owner.shell.objects.waste_hints import Streaks
 
 CALLS = range(16)
 

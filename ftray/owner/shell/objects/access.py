@@ -43,7 +43,6 @@ from ftray.exceptions import (
     OwnerDiedError,
     TaskError,
 )
-from ftray.operations.waits.waste import STEP_MIN_S
 from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.owner.references.table import REGISTERED, Entry
 from ftray.owner.shell.objects.call_sites import note_site
@@ -58,7 +57,7 @@ from ftray.owner.shell.objects.store_client import (
 )
 from ftray.owner.shell.objects.value_cache import ValueCache
 from ftray.owner.shell.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
-from ftray.owner.shell.objects.waste_hints import WasteHints
+from ftray.owner.shell.objects.waste_hints import STEP_MIN_S, WasteHints
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient

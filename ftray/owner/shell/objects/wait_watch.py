@@ -25,7 +25,7 @@ from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.base.wire.reactor import Timer
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits, WaitsExplained
-from ftray.operations.waits.notices import Notices
+from ftray.base.wire.wait_queries import Notice
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.state import Runtime
@@ -49,6 +49,8 @@ RATION_PERIOD_S = 5.0
 RATION_BURST = 8
 FRESH_S = 2.0
 """An older explanation is shown with its age."""
+REMEMBERED_MAX = 10_000
+SIMILAR_PAUSE_S = 60.0
 
 
 class Wait(Struct, gc=False, eq=False):
@@ -74,6 +76,29 @@ class _Explanation(NamedTuple):
     """What this process knew when it asked. If that has changed, the explanation is out of date."""
     asked_s: float
     text: str
+
+
+class Notices:
+    """Decides which warnings a driver prints. Several nodes may find the same problem, and find it again later."""
+
+    def __init__(self) -> None:
+        self._keys: dict[str, float] = {}
+        self._kinds: dict[str, float] = {}
+
+    def is_new(self, notice: Notice, now_s: float) -> bool:
+        is_known = any(key in self._keys for key in notice.keys)
+        for key in notice.keys:
+            _remember(self._keys, key, now_s)
+        if is_known or now_s < self._kinds.get(notice.kind, -inf) + SIMILAR_PAUSE_S:
+            return False
+        _remember(self._kinds, notice.kind, now_s)
+        return True
+
+
+def _remember(times_s: dict[str, float], key: str, now_s: float) -> None:
+    times_s[key] = now_s
+    if len(times_s) > REMEMBERED_MAX:
+        del times_s[next(iter(times_s))]
 
 
 class WaitWatch:

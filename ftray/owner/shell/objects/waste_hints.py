@@ -1,6 +1,6 @@
 """Logs one hint if the program's time goes into deserialising one object, or sending one argument, again and again.
 
-Role: shell around `waits/waste.py`. Only values that are too large to be inline are timed. The owner of the object logs
+Role: shell. Only values that are too large to be inline are timed. The owner of the object logs
 the hint, so that many workers cause only one. The code of a library gets none, since its user could not follow it.
 
 A burst of calls takes all of its caller's time, even if the tasks then run for an hour. So sending is judged only once
@@ -13,8 +13,10 @@ import logging
 import sys
 from collections.abc import Callable, Hashable
 from traceback import walk_stack
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
+
+from msgspec import Struct
 
 from ftray.base import system
 from ftray.base.ids import short_object
@@ -22,12 +24,16 @@ from ftray.base.serialization.codec import Serialized
 from ftray.base.wire.messages import PeerHello, PushActorTask, PushTask
 from ftray.base.wire.peer_messages import PeerQuery
 from ftray.base.wire.text import visible
-from ftray.operations.waits.waste import Streak, Streaks
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
+STEP_MIN_S = 0.000_5
+"""A shorter step is not recorded."""
+SPENT_MIN_S = 2.0
+REPEATS_MIN = 5
+STREAKS_MAX = 256
 LOADING_SHARE_MIN = 0.5
 SENDING_SHARE_MIN = 0.25
 """Lower, because each call then spends about as long again on deserialising the argument."""
@@ -55,6 +61,44 @@ class Argument(NamedTuple):
     position: int | str
     value_id: int
     """The value's `id()`."""
+
+
+class Streak(Struct):
+    """The repeats of one step."""
+
+    since_s: float
+    last_s: float
+    spent_s: float = 0.0
+    repeats: int = 0
+    sample: Any = None
+    """What identifies the contents of the step's value, if the key does not."""
+
+    def share(self, now_s: float) -> float:
+        return self.spent_s / (now_s - self.since_s)
+
+
+class Streaks:
+    """Measures the time spent on repeating steps. The first time does not count: it may include imports."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[Hashable, Streak] = {}
+
+    def add(self, key: Hashable, duration_s: float, now_s: float) -> Streak | None:
+        """Records a step that has just ended. Returns its streak if that is long enough to be judged."""
+        streak = self._by_key.pop(key, None)
+        if streak is None:
+            streak = Streak(now_s, now_s)
+        else:
+            streak.spent_s += min(duration_s, now_s - streak.last_s)  # The steps of several threads overlap.
+            streak.repeats += 1
+            streak.last_s = now_s
+        self._by_key[key] = streak
+        if len(self._by_key) > STREAKS_MAX:
+            del self._by_key[next(iter(self._by_key))]
+        return streak if streak.spent_s >= SPENT_MIN_S and streak.repeats >= REPEATS_MIN else None
+
+    def restart(self, key: Hashable) -> None:
+        self._by_key.pop(key, None)
 
 
 class WasteHints:

@@ -14,8 +14,8 @@ from ftray.base.ids import group_of_resource, short
 from ftray.base.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
 from ftray.base.wire.node_messages import AvoidNode
 from ftray.base.wire.store_messages import RemoteLocation, TasksThrottled
+from ftray.base.wire.task_reports import amounts
 from ftray.exceptions import RuntimeEnvSetupError, TaskUnschedulableError
-from ftray.operations.waits.wording import amounts
 from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.access import ObjectAccess

@@ -1,14 +1,13 @@
 """Says why a task has not ended: for its row in the state API, `GetTimeoutError`, the slow `get` warning, and the CLI.
 
-Role: shell, under the runtime's lock. This is only what the owner knows. `ftray/operations/waits` follows the causes
+Role: shell, under the runtime's lock. This is only what the owner knows. `ftray/raylet/waits` follows the causes
 from here.
 """
 
 from __future__ import annotations
 
 from ftray.base.ids import GROUP_READY_SUFFIX, TASK_ID_BYTES, short, short_object
-from ftray.base.wire.task_reports import SENT_TO_ACTOR
-from ftray.operations.waits.wording import with_reason
+from ftray.base.wire.task_reports import SENT_TO_ACTOR, with_reason
 from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.actor_submitter import ActorSubmitter

@@ -11,9 +11,9 @@ from ftray.base.wire import keyring, viewers
 from ftray.base.wire.handshake import ROLE_GCS, ROLE_TASK, ROLE_TOOL, ClientHandshake, ServerHandshake, is_token_of
 from ftray.base.wire.messages import ANY_MESSAGE, GcsHello, ToolQuery
 from ftray.base.wire.tokens import RANDOM_BYTES, Tokens, issue
+from ftray.base.wire.wait_queries import FactsWanted
 from ftray.exceptions import AuthenticationError, ProtocolError
 from ftray.gcs import token_steps
-from ftray.operations.waits.facts import FactsWanted
 
 CLUSTER = b"c" * 16
 FIRST = b"a short token"

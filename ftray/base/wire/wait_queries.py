@@ -1,7 +1,7 @@
-"""What processes and nodes report about waiting work.
+"""The queries about waiting work, the facts that answer them, and the queries that lead to a driver's warnings.
 
-Role: pure. These types travel as the JSON of the query `wait_facts`. Each fact comes from its authority: a task's state
-from its owner, a blocked thread from its process, and leases from their node. Every list of a process is bounded.
+Role: pure data. Each fact comes from its authority: a task's state from its owner, a blocked thread from its process,
+and leases from their node. Every list of a process is bounded.
 """
 
 from __future__ import annotations
@@ -167,3 +167,28 @@ class ProcessFactsWanted(ProcessQuery[ProcessFacts]):
     @classmethod
     def decode_answer(cls, payload: bytes) -> ProcessFacts:
         return json.decode(payload, type=ProcessFacts)
+
+
+class Spilled(ProcessQuery[dict[str, str]]):
+    """Objects that a node has just written to disk. Their owner may answer with the text of a notice as `hint`."""
+
+    what = "spilled"
+    owner: bytes
+    object_ids: list[bytes]
+    node_id: bytes
+    capacity_bytes: int
+
+    @classmethod
+    def decode_answer(cls, payload: bytes) -> dict[str, str]:
+        return json.decode(payload, type=dict[str, str])
+
+
+class Notice(ProcessQuery[dict[str, str]]):
+    """A warning for a driver to print. The answer is empty."""
+
+    what = "notice"
+    text: str
+    kind: str
+    """Problems of one kind come from the same code, so one warning stands for all that arise together."""
+    keys: list[str]
+    """Notices that share a key are about the same problem."""

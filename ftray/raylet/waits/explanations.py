@@ -12,14 +12,14 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from ftray.base.ids import short
-from ftray.base.wire.task_reports import QUEUED_IN_ACTOR
+from ftray.base.wire.task_reports import QUEUED_IN_ACTOR, amounts, with_reason
 from ftray.base.wire.text import visible
+from ftray.base.wire.wait_queries import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import ActorState
-from ftray.operations.waits import requests
-from ftray.operations.waits.cycles import knots, reachable
-from ftray.operations.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
-from ftray.operations.waits.graph import (
+from ftray.raylet.waits import requests
+from ftray.raylet.waits.cycles import knots, reachable
+from ftray.raylet.waits.graph import (
     ActorStarts,
     Event,
     GroupIsPlaced,
@@ -28,8 +28,7 @@ from ftray.operations.waits.graph import (
     WaitGraph,
     group_of_call,
 )
-from ftray.operations.waits.holders import actor_name, describe_holders, group_name
-from ftray.operations.waits.wording import amounts, with_reason
+from ftray.raylet.waits.holders import actor_name, describe_holders, group_name
 
 STEPS_MAX = 1_000
 FIRST_LINES = 5

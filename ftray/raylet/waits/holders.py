@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from ftray.base.ids import short
+from ftray.base.wire.task_reports import amounts
+from ftray.base.wire.wait_queries import Holder, Process, Request, ResourceFacts
 from ftray.gcs.state.tables import GroupRecord
-from ftray.operations.waits import requests
-from ftray.operations.waits.facts import Holder, Process, Request, ResourceFacts
-from ftray.operations.waits.snapshot import Snapshot
-from ftray.operations.waits.wording import amounts
+from ftray.raylet.waits import requests
+from ftray.raylet.waits.snapshot import Snapshot
 
 NODES_ASKED = 16
 NODES_SHOWN = 4

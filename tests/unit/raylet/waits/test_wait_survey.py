@@ -6,10 +6,10 @@ import pytest
 
 from ftray.base.wire.placement import Where
 from ftray.base.wire.usage import Launchable
-from ftray.gcs.state.tables import NodeRecord
-from ftray.operations.waits.facts import (
+from ftray.base.wire.wait_queries import (
     Holder,
     NodeFacts,
+    Notice,
     Process,
     ProcessFacts,
     Request,
@@ -19,8 +19,9 @@ from ftray.operations.waits.facts import (
     Work,
     WorkFacts,
 )
-from ftray.operations.waits.notices import Notice, Notices
-from ftray.operations.waits.survey import Survey
+from ftray.gcs.state.tables import NodeRecord
+from ftray.owner.shell.objects.wait_watch import Notices
+from ftray.raylet.waits.survey import Survey
 
 JOB = b"job0"
 GPU = {"GPU": 1.0}

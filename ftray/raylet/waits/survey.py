@@ -12,9 +12,9 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Sequence
 
-from ftray.operations.waits.explanations import Deadlock, Explainer
-from ftray.operations.waits.graph import Event, WaitGraph
-from ftray.operations.waits.snapshot import Needs, Snapshot
+from ftray.raylet.waits.explanations import Deadlock, Explainer
+from ftray.raylet.waits.graph import Event, WaitGraph
+from ftray.raylet.waits.snapshot import Needs, Snapshot
 
 ROUNDS_MAX = 200
 EVENTS_MAX = 2_000

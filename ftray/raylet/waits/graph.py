@@ -18,11 +18,11 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from ftray.base.ids import group_among
+from ftray.base.wire.wait_queries import Holder, Process, ProcessFacts, Request, ResourceFacts, WaitFacts, Work
 from ftray.gcs.state.tables import ActorState
-from ftray.operations.waits import requests
-from ftray.operations.waits.cycles import Rule, impossible_events
-from ftray.operations.waits.facts import Holder, Process, ProcessFacts, Request, ResourceFacts, WaitFacts, Work
-from ftray.operations.waits.snapshot import Snapshot
+from ftray.raylet.waits import requests
+from ftray.raylet.waits.cycles import Rule, impossible_events
+from ftray.raylet.waits.snapshot import Snapshot
 
 UNKNOWN_NODES_MAX = 16
 """How many candidates for a request are asked at once. One with room ends the search."""

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from ftray.base.wire.wait_queries import FactsWanted, NodeFacts, Process, ProcessFacts, ResourceFacts, Work, WorkFacts
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, NodeRecord, NodeState, Record, Table
-from ftray.operations.waits.facts import FactsWanted, NodeFacts, Process, ProcessFacts, ResourceFacts, Work, WorkFacts
 
 NODES_AT_ONCE = 64
 

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from ftray.base.ids import group_among
 from ftray.base.wire.placement import Where, labels_of
+from ftray.base.wire.wait_queries import Holder, Request
 from ftray.gcs.state.tables import ActorRecord, BundleState, GroupRecord, GroupState
-from ftray.operations.waits.facts import Holder, Request
-from ftray.operations.waits.snapshot import Snapshot
+from ftray.raylet.waits.snapshot import Snapshot
 
 EPSILON = 1e-6
 """Less than the smallest amount of a resource."""
