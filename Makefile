@@ -116,28 +116,28 @@ reference: $(DEV) ## write the manual's pages of the Python API, commands, setti
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
-	$(VENV)/bin/mypy --strict ftray chaos
+	$(VENV)/bin/mypy
 	$(VENV)/bin/python -m pytest -q tests/unit/project/test_layers.py
 
 sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads, SIM_PROGRAMS_ARGS='--seeds 0..9999' for programs)
-	$(VENV)/bin/ftray sim run $(SIM_ARGS)
-	$(VENV)/bin/ftray sim programs $(SIM_PROGRAMS_ARGS)
-	$(VENV)/bin/ftray sim autoscaling
-	$(VENV)/bin/ftray sim scheduling --seeds 0..229
+	$(VENV)/bin/python -m property_tests.searches heads $(SIM_ARGS)
+	$(VENV)/bin/python -m property_tests.searches programs $(SIM_PROGRAMS_ARGS)
+	$(VENV)/bin/python -m property_tests.searches autoscaling
+	$(VENV)/bin/python -m property_tests.searches scheduling --seeds 0..229
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
 	$(VENV)/bin/python tests/support/sim_coverage.py $(COVERAGE_ARGS)
 
 chaos: $(DEV) ## break real clusters in all ways there are, and find planted defects (CHAOS_ARGS='workers nodes' selects suites)
-	$(VENV)/bin/python -m ftray.chaos.batch $(CHAOS_ARGS)
+	$(VENV)/bin/python -m chaos.batch $(CHAOS_ARGS)
 	$(if $(CHAOS_ARGS),,FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest -q -n0 tests/integration/chaos/test_chaos_planted.py)
 
 fuzz: $(FUZZ)/.installed-fuzz ## a search for input that our parsers can't take (FUZZ_ARGS='frames journal --seconds 600')
-	$(FUZZ)/bin/python -m fuzz $(FUZZ_ARGS)
+	$(FUZZ)/bin/python -m property_tests.fuzz $(FUZZ_ARGS)
 
 bench: $(RUNTIME) ## benchmarks; by default single operations, beside Ray (BENCH='memory/sorts spot' selects, BENCH=--list lists)
 	@$(VENV)/bin/python $(COMPILE)
-	@$(VENV)/bin/python -m ftray.perf --make '$(MAKE_COMMAND)' $(BENCH)
+	@$(VENV)/bin/python -m benchmarks --make '$(MAKE_COMMAND)' $(BENCH)
 
 # The runner of `make bench` makes these for the environments of the selected suites. Each prints the command that starts its
 # interpreter, without a network.
@@ -181,7 +181,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 
 clean: ## remove the environments and caches that these targets made
 	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(AZURITE) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
-	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	find ftray chaos benchmarks tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
 define make_venv
@@ -194,7 +194,7 @@ endef
 
 # Compiled here, because a node starts twice as fast with compiled modules, and some environments forbid writing them when
 # they are first imported.
-COMPILE := -m compileall -q ftray chaos
+COMPILE := -m compileall -q ftray chaos benchmarks
 # pip would use one core, and also compile the packages' own tests, which are a third of their code. Like pip, this ignores files
 # that do not compile.
 COMPILE_PACKAGES := -m compileall -qq -j 0 -x '/site-packages/.*/tests/'

@@ -13,7 +13,7 @@ from ftray.features.checkpoints.fingerprint import Fingerprinter
 from ftray.features.checkpoints.formats import FormatError, LogReader
 from ftray.features.checkpoints.keys import name_in, ticket_of, ticket_offset, with_ticket
 from ftray.features.checkpoints.spilling_map import SpillingMap
-from fuzz import stored
+from property_tests.fuzz import stored
 
 keys = st.binary(min_size=16, max_size=16)
 logs = st.lists(st.tuples(keys, st.binary(max_size=40)), min_size=1, max_size=6)

@@ -1,7 +1,7 @@
 """Whole simulated clusters, with programs and faults that hypothesis draws and shrinks together.
 
 A handful of examples run by default, and a thousand with `HYPOTHESIS_PROFILE=thorough`. A failure prints its program,
-and the file for `ftray sim programs --scenario`.
+and the file for `python -m property_tests.searches programs --scenario`.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
+from chaos.programs import Shape, render
+from chaos.programs.steps import Actor, Call
+from chaos.programs.strategies import programs
 from ftray.base.user_input.files import Document
 from ftray.chaos.faults import INVOLVED, Fault
-from ftray.chaos.programs import Shape, render
-from ftray.chaos.programs.steps import Actor, Call
-from ftray.chaos.programs.strategies import programs
-from ftray.sim.cluster import scenario_files
-from ftray.sim.cluster.fault_drawing import GROUPS
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Layout, Scenario
+from ftray.sim.cluster.layout import Layout
+from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.fault_drawing import GROUPS
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Scenario
 
 EXAMPLES = settings.default.max_examples
 RUNS = 6 if EXAMPLES <= 50 else EXAMPLES // 5
@@ -61,7 +62,7 @@ def test_any_program_is_right_under_any_faults(scenario):
     report = run_scenario(scenario)
     if not report.ok:
         note("\n".join([render(scenario.program), *map(str, scenario.faults), *report.log[-60:]]))
-        note(f"For `ftray sim programs --scenario FILE`:\n{scenario_files.encode(scenario).decode()}")
+        note(f"For `--scenario FILE` of the search `programs`:\n{scenario_files.encode(scenario).decode()}")
     assert report.ok, report.message
 
 

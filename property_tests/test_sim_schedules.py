@@ -1,7 +1,7 @@
 """Clusters under schedules that hypothesis draws, and the strategies' guarantees.
 
 The number of runs follows the profile: `HYPOTHESIS_PROFILE=thorough` runs thousands. A failure is shrunk by
-hypothesis, and its file for `ftray sim run --schedule` is printed.
+hypothesis, and its file for `python -m property_tests.searches heads --schedule` is printed.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from support.plants.planted import vote_lost_on_restart
 
 from ftray.base.user_input.files import Document
-from ftray.sim.heads import schedules, strategies
-from ftray.sim.heads.faults import KINDS
-from ftray.sim.heads.runner import replay, run_seed
-from ftray.sim.heads.world import Options
+from property_tests.searches.heads import schedules, strategies
+from property_tests.searches.heads.faults import KINDS
+from property_tests.searches.heads.runner import replay, run_seed
+from property_tests.searches.heads.world import Options
 
 PROFILE = settings.default
 RUNS = max(15, PROFILE.max_examples // 5)

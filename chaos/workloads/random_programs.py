@@ -16,11 +16,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import ftray
+from chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render, transfers_stream
+from chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.base.config import Config
 from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import FaultKind
-from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render, transfers_stream
-from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError

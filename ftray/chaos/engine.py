@@ -66,7 +66,7 @@ USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
 """How long trace entries are kept. No fault needs older ones."""
 HARNESS_MODULES = (
-    "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "ftray.chaos.programs", "ftray.chaos.workloads.base",
+    "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "chaos.programs", "ftray.chaos.workloads.base",
 )  # fmt: skip
 """The modules that workers of shipped workloads inherit from their node. Importing them would count as recovery
 time."""

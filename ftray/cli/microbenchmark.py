@@ -1,6 +1,6 @@
 """`ftray microbenchmark`: measures tasks, actors and objects on this machine.
 
-Role: shell around the suite `micro` of `ftray/perf`.
+Role: shell around the suite `micro` of `benchmarks`.
 """
 
 from __future__ import annotations
@@ -58,6 +58,6 @@ def command(**options: Any) -> None:
       1  a benchmark failed, or the other system is unavailable
       2  usage error
     """
-    from ftray.perf.micro.command import Options, main
+    from benchmarks.micro.command import Options, main
 
     sys.exit(main(Options(**options)))

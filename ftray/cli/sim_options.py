@@ -5,9 +5,8 @@ Role: shell (the command line).
 
 from __future__ import annotations
 
-import importlib.util
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -24,6 +23,17 @@ def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> ran
     if match is None or (match[2] is not None and int(match[2]) < int(match[1])):
         raise click.BadParameter(f"{value!r} is not a range of seeds: write 0..99 (both included), or one number")
     return range(int(match[1]), int(match[2] or match[1]) + 1)
+
+
+def fault_numbers(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[int, ...] | None:
+    if value is None:
+        return None
+    if value == "none":
+        return ()
+    try:
+        return tuple(int(each) for each in value.split(","))
+    except ValueError:
+        raise click.BadParameter(f"{value!r} is not a list of fault numbers, such as 3,7,12") from None
 
 
 def seed_options(command: F) -> F:
@@ -65,32 +75,3 @@ def batch_options(command: F) -> F:
         help="Folder for failure files.",
     )
     return no_shrink(out(run_options(command)))
-
-
-class _MissingExtraError(click.ClickException):
-    exit_code = 2
-
-
-def require_greenlet(command: str) -> None:
-    if importlib.util.find_spec("greenlet") is None:
-        raise _MissingExtraError(
-            f"`ftray sim {command}` needs greenlet, which is not installed. Install the sim extra: "
-            "pip install 'ftray[sim]', or pip install '.[sim]' in a checkout."
-        )
-
-
-def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | None:
-    """The value of `--faults`, in the order of `kinds`."""
-    from ftray.base.user_input.files import suggest_names
-
-    if value is None:
-        return None
-    if value.lower() == "all":
-        return tuple(kinds)
-    if value.lower() == "none":
-        return ()
-    asked = [each.strip().lower() for each in value.split(",")]
-    unknown = [each for each in asked if each not in kinds]
-    if unknown:
-        raise click.BadParameter(f"there is no kind {unknown[0]!r}{suggest_names(unknown[0], (*kinds, 'all', 'none'))}")
-    return tuple(kind for kind in kinds if kind in asked)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.environment import ray_interpreter
+from benchmarks.isolation import private_home
 from ftray.cluster_utils import Cluster
-from ftray.perf.environment import ray_interpreter
-from ftray.perf.isolation import private_home
 
 pytestmark = pytest.mark.timeout(600)
 Run = Callable[..., subprocess.CompletedProcess[str]]

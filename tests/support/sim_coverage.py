@@ -42,8 +42,8 @@ def measure(tracer: coverage.Coverage, seeds: range) -> list[int]:
     """Runs the seeds, and returns those that failed."""
     tracer.start()
     from ftray.sim.cluster import isolation
-    from ftray.sim.cluster.runner import run_scenario
-    from ftray.sim.cluster.scenario import Choices, draw_scenario
+    from property_tests.searches.cluster.runner import run_scenario
+    from property_tests.searches.cluster.scenario import Choices, draw_scenario
 
     isolation.before_exit.append(tracer.save)
     failed = [seed for seed in seeds if not run_scenario(draw_scenario(seed, Choices())).ok]

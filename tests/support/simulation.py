@@ -20,13 +20,13 @@ import signal
 import pytest
 from support.processes import wait_until
 
+from chaos.programs import Shape
 from ftray.base.config import Config
 from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND
 from ftray.base.wire.tool_client import ToolClient
-from ftray.chaos.programs import Shape
+from ftray.sim.cluster.layout import Layout
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.sim.cluster.runner import CRASH, simulate
-from ftray.sim.cluster.scenario import Layout
+from property_tests.searches.cluster.runner import CRASH, simulate
 
 LOG_LINES = 60
 TIMEOUT_S = 60.0

@@ -45,12 +45,12 @@ from ftray.base.wire.queries import tool_query
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.chaos.faults import INVOLVED, MESSAGE_EVENTS, Event, Fault
 from ftray.chaos.faults import FaultKind as Kind
-from ftray.chaos.programs import FaultSummary
 from ftray.gcs.state.tables import NodeState
 from ftray.raylet.node import Node
 from ftray.sim.cluster import messages
 from ftray.sim.cluster.aims import Aims
 from ftray.sim.cluster.nodes import Host, SimCluster
+from ftray.sim.cluster.summary import FaultSummary
 from ftray.sim.kernel.network import Direction
 from ftray.sim.kernel.processes import WAKE_MS, Machine, Process
 from ftray.sim.kernel.scheduler import running, sleep

@@ -24,7 +24,6 @@ from types import FrameType
 from typing import NoReturn, TypeVar
 
 from ftray.base import system
-from ftray.sim.search import ended_with
 
 T = TypeVar("T")
 
@@ -85,6 +84,11 @@ def isolated(function: Callable[[], T], cpu_limit_s: float = CPU_LIMIT_S) -> T:
         raise RunAbortedError(failure)
     value: T = result
     return value
+
+
+def ended_with(code: int) -> str:
+    """Describes the return code of a run's process."""
+    return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
 
 def _run_child(function: Callable[[], object], writer: int, cpu_limit_s: float) -> NoReturn:

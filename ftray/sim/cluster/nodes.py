@@ -11,14 +11,13 @@ from typing import Any
 from ftray.base import system
 from ftray.base.config import config_from
 from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
-from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
 from ftray.owner.shell import core as core_module
 from ftray.owner.shell.core import Core
 from ftray.raylet.node import Node
 from ftray.raylet.session.spec import NodeSpec
-from ftray.sim.cluster.scenario import Layout
+from ftray.sim.cluster.layout import Layout, Shape
 from ftray.sim.kernel.disk import SimFiles
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network

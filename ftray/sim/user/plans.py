@@ -7,13 +7,13 @@ call that publishes a result is hit as often as the thousand that compute it.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from ftray.base.user_input.files import suggest_names
 from ftray.chaos.faults import FaultKind as Kind
-from ftray.sim.cluster.fault_drawing import log_uniform
 from ftray.sim.user.records import Moment, Trigger, Usage
 
 WEIGHTS = {
@@ -130,3 +130,7 @@ def _draw_duration(rng: random.Random, kind: Kind) -> float:
 def as_delays(faults: Iterable[Trigger], duration_ms: float) -> tuple[Trigger, ...]:
     """Pauses at the same moments. They change timings and the order of results as the faults do, and lose nothing."""
     return tuple(replace(each, kind=Kind.FREEZE_WORKER, duration_ms=duration_ms) for each in faults if not each.again)
+
+
+def log_uniform(rng: random.Random, low: float, high: float) -> float:
+    return round(math.exp(rng.uniform(math.log(low), math.log(high))), 2)

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from ftray.perf.isolation import TELEMETRY_OFF
+from benchmarks.isolation import TELEMETRY_OFF
 
 TIMEOUT_S = 600
 

@@ -10,8 +10,8 @@ import venv
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ftray.perf.isolation import private_home
-from ftray.perf.processes import FTRAY_RUN
+from benchmarks.isolation import private_home
+from benchmarks.processes import FTRAY_RUN
 
 
 def python_without_ray(folder: Path) -> str:

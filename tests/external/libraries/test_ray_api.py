@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.isolation import private_home
 from ftray.api.absent import ABSENT, ABSENT_NAMES
 from ftray.api.calls.options import UNSUPPORTED
-from ftray.perf.isolation import private_home
 
 EXPLAINED = {
     "{}:{}".format(*name.removeprefix("ftray").rpartition(".")[::2]).removeprefix(".")

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from external.libraries.harness import python_without_ray
 
-from ftray.perf.libraries.harness import NODE, environment_of, running, three_nodes
-from ftray.perf.libraries.rows import WORKLOADS
-from ftray.perf.processes import FTRAY_RUN
+from benchmarks.libraries.harness import NODE, environment_of, running, three_nodes
+from benchmarks.libraries.rows import WORKLOADS
+from benchmarks.processes import FTRAY_RUN
 
 ONCE = [name for name in WORKLOADS if name != "xgboost-elastic"]
 """Elastic training differs only after a failure."""

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.chaos.faults import Fault, FaultKind
-from ftray.chaos.programs import Program, Shape
-from ftray.chaos.programs.steps import (
+from chaos.programs import Program, Shape
+from chaos.programs.steps import (
     Account,
     Actor,
     Arg,
@@ -23,7 +22,8 @@ from ftray.chaos.programs.steps import (
     Wait,
     Where,
 )
-from ftray.chaos.programs.trials import Trials
+from chaos.programs.trials import Trials
+from ftray.chaos.faults import Fault, FaultKind
 
 pytestmark = pytest.mark.heavy
 

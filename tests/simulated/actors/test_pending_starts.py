@@ -11,8 +11,8 @@ from support.processes import wait_until
 from support.simulation import TIMEOUT_S, id_of, simulated
 
 import ftray
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

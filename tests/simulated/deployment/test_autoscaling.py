@@ -22,11 +22,11 @@ from ftray.exceptions import ActorUnschedulableError, FtrayError, TaskUnschedula
 from ftray.operations.admin import autoscaling
 from ftray.operations.admin.history import incidents, read_history
 from ftray.raylet.autoscaling.node_links import NodeLinks
-from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
-from ftray.sim.cluster.cloud import CloudFaults, SimCloud
 from ftray.util.executor import FtrayExecutor
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from property_tests.searches.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
+from property_tests.searches.cluster.cloud import CloudFaults, SimCloud
 
 CPU = NodeType(name="cpu", resources={"CPU": 2}, max_nodes=3)
 BIG = NodeType(name="big", resources={"CPU": 4, "disk": 1}, labels={"zone": "b"}, max_nodes=1)
@@ -340,7 +340,7 @@ def _keep_the_machines_of_dead_nodes(patch):
         self.effects.append(Store(launch.record.launch_id, None))
 
     patch.setattr(Launches, "_on_node_gone", forget)
-    patch.setattr("ftray.sim.cluster.autoscaling.STEP_MAX_S", 60.0)
+    patch.setattr("property_tests.searches.cluster.autoscaling.STEP_MAX_S", 60.0)
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from ftray.base import system
 from ftray.exceptions import ActorDiedError, ObjectLostError, WorkerCrashedError
 from ftray.gcs.history import storage
 from ftray.operations.admin.history import failed_tasks, job_outcomes
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

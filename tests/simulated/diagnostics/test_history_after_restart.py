@@ -7,8 +7,8 @@ from support.aimed_faults import Partition
 from support.processes import wait_until
 from support.simulation import TIMEOUT_S, simulated
 
-from ftray.sim.cluster.history_check import untruths
-from ftray.sim.cluster.scenario import Fault
+from property_tests.searches.cluster.history_check import untruths
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -18,8 +18,8 @@ from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.state import ClusterState
 from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

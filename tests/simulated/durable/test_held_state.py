@@ -14,8 +14,8 @@ from support.simulation import id_of, simulated
 import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -32,9 +32,9 @@ from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.restore_plan import plan_restore
 from ftray.operations.admin.state import ClusterState
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.actor_export import ActorExport
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

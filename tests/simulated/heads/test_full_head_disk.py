@@ -14,8 +14,8 @@ import ftray
 from ftray.base import system
 from ftray.exceptions import ActorDiedError, GcsUnavailableError
 from ftray.gcs.client import RETRIES_MAX, RETRY_MS
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.placement_group import placement_group, remove_placement_group
+from property_tests.searches.cluster.scenario import Fault
 
 LIMIT_S = 30.0
 RETRIES_S = RETRIES_MAX * RETRY_MS / 1000

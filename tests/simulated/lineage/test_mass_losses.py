@@ -7,14 +7,15 @@ import re
 import pytest
 from support.plants.cluster_plants import DEFECTS
 
+from chaos.programs import FaultSummary, Program, Shape, judge_progress
+from chaos.programs.records import ProgressEvent
+from chaos.programs.steps import Actor, Call, Open, Pause, Read, Wait, Where
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.chaos.programs import FaultSummary, Program, Shape, judge_progress
-from ftray.chaos.programs.records import ProgressEvent
-from ftray.chaos.programs.steps import Actor, Call, Open, Pause, Read, Wait, Where
 from ftray.owner.shell.runtime.user_calls import UserCall
 from ftray.owner.tasks.progress_values import Values
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
+from ftray.sim.cluster.layout import Layout
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
 
 pytestmark = pytest.mark.heavy
 

@@ -25,6 +25,7 @@ from msgspec import inspect
 from support.simulation import simulated
 
 import ftray
+from chaos.programs import Shape
 from ftray.base import system
 from ftray.base.config import Config
 from ftray.base.wire import handshake as h
@@ -34,16 +35,15 @@ from ftray.base.wire.node_messages import FromRemoteClient, NodeHello, ToRemoteC
 from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.resolver import NAMES
 from ftray.base.wire.state_replica_messages import StateReplicaMessage
-from ftray.chaos.programs import Shape
 from ftray.driver import joining
 from ftray.gcs.state import commands
 from ftray.owner.shell.core import get_core
 from ftray.raylet.admin import profiles
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
+from ftray.sim.cluster.layout import Layout
 from ftray.sim.cluster.nodes import PORT, TOKEN
-from ftray.sim.cluster.runner import World
-from ftray.sim.cluster.scenario import Layout
 from ftray.util.placement_group import placement_group
+from property_tests.searches.cluster.runner import World
 
 STEPS = 700
 CPU_MAX_S = 1.5

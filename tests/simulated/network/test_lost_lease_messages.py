@@ -9,7 +9,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
-from ftray.sim.cluster import invariants
+from property_tests.searches.cluster import invariants
 
 LIMIT_S = 20.0
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from ftray.sim.cluster.scale import measure
+from property_tests.searches.cluster.scale import measure
 
 pytestmark = pytest.mark.heavy
 
@@ -21,7 +21,7 @@ def phases(nodes):
 
 
 def scale(*arguments):
-    command = [sys.executable, "-m", "ftray.cli", "sim", "scale", *arguments]
+    command = [sys.executable, "-m", "property_tests.searches", "scale", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=300)
 
 

@@ -11,8 +11,8 @@ from support.simulation import TIMEOUT_S, simulated
 
 import ftray
 from ftray.exceptions import ActorDiedError
-from ftray.sim.cluster.scenario import Fault
 from ftray.sim.kernel.scheduler import running
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -8,10 +8,10 @@ import pytest
 from support.simulation import simulated
 
 import ftray
+from chaos.programs import Shape
 from ftray.base.wire.internal_errors import EXIT_STATUS
-from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
-from ftray.sim.cluster.runner import CRASH, simulate
+from property_tests.searches.cluster.runner import CRASH, simulate
 
 
 def bug(*arguments):

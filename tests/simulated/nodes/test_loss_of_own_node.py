@@ -12,8 +12,8 @@ from support.simulation import TIMEOUT_S, simulated
 import ftray
 from ftray.exceptions import LocalRayletDiedError
 from ftray.owner.shell.core import get_core
-from ftray.sim.cluster.scenario import Fault
 from ftray.util import prefetch
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

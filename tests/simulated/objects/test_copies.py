@@ -12,9 +12,9 @@ from support.simulation import id_of, simulated
 import ftray
 from ftray.base.wire.placement import DRIVER_NODE_LABEL
 from ftray.exceptions import CopiesUnavailableError
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.util.state import list_objects
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

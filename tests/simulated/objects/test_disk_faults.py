@@ -7,7 +7,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import OutOfDiskError
-from ftray.sim.cluster.scenario import Fault
+from property_tests.searches.cluster.scenario import Fault
 
 SIZE = 3 << 20
 

@@ -21,14 +21,15 @@ from support.gcs.group_checks import unsettled_group
 from support.plants import planted
 
 import ftray
-from ftray.chaos.programs import Shape
+from chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, BundleState, GroupState, Strategy
 from ftray.raylet.scheduling.bundles import NodeBundles
-from ftray.sim.cluster.runner import LIVENESS, SAFETY, simulate
-from ftray.sim.cluster.scenario import Fault, Layout
+from ftray.sim.cluster.layout import Layout
 from ftray.sim.kernel.scheduler import running
 from ftray.util import get_placement_group, placement_group, remove_placement_group
+from property_tests.searches.cluster.runner import LIVENESS, SAFETY, simulate
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -1,4 +1,4 @@
-"""The oracle of `ftray sim scheduling` finds each fault that the scheduler once had, when it is planted again."""
+"""The scheduling oracle finds each fault that the scheduler once had, when it is planted again."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ftray.raylet.leasing.fences import LeaseFences
 from ftray.raylet.scheduling.admission import BlockedWorkerLimit
 from ftray.raylet.scheduling.leases import LeaseScheduler
 from ftray.raylet.scheduling.reservations import Reservations
-from ftray.sim.scheduling.search import EFFICIENCY, SchedulingSearch
+from property_tests.searches.scheduling.search import EFFICIENCY, SchedulingSearch
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""The scheduler passes the oracle of `ftray sim scheduling` on each kind of program."""
+"""The scheduler passes the oracle of `python -m property_tests.searches scheduling` on each kind of program."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from ftray.base.config import Config
-from ftray.cli.sim_scheduling import scheduling
-from ftray.sim.scheduling.kinds import KINDS, draw_program
-from ftray.sim.scheduling.runner import DELAY_SETTINGS, run_program
-from ftray.sim.scheduling.search import SchedulingSearch
+from property_tests.searches.commands.scheduling import scheduling
+from property_tests.searches.scheduling.kinds import KINDS, draw_program
+from property_tests.searches.scheduling.runner import DELAY_SETTINGS, run_program
+from property_tests.searches.scheduling.search import SchedulingSearch
 
 pytestmark = pytest.mark.heavy
 

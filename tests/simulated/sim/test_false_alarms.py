@@ -9,13 +9,14 @@ from support.processes import wait_until
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
+from chaos.programs import Probe, Program, Shape, run_program
+from chaos.programs.steps import Actor, Arg, Call, Pause, Read, Wait, Where
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.chaos.programs import Probe, Program, Shape, run_program
-from ftray.chaos.programs.steps import Actor, Arg, Call, Pause, Read, Wait, Where
 from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
-from ftray.sim.cluster import invariants
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Layout, Scenario
+from ftray.sim.cluster.layout import Layout
+from property_tests.searches.cluster import invariants
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Scenario
 
 pytestmark = pytest.mark.heavy
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from ftray.sim.cluster import scenario_files
-from ftray.sim.cluster.runner import run_scenario
+from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.runner import run_scenario
 
 pytestmark = pytest.mark.heavy
 

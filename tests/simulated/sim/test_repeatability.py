@@ -7,9 +7,9 @@ from support.processes import run_driver
 
 def test_a_seed_gives_the_same_run_after_a_real_session():
     run_driver("""
-    from ftray.chaos.programs import Shape
-    from ftray.sim.cluster.runner import simulate
-    from ftray.sim.cluster.scenario import Fault
+    from chaos.programs import Shape
+    from property_tests.searches.cluster.runner import simulate
+    from property_tests.searches.cluster.scenario import Fault
 
     def lose_a_node(world):
         ref = ftray.remote(resources={"remote": 1})(lambda: bytes(200_000)).remote()

@@ -7,12 +7,8 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from ftray.base.config import config_from
-from ftray.base.user_input.files import Document
-from ftray.base.wire.durable_calls import with_key
-from ftray.chaos.faults import Fault, FaultKind
-from ftray.chaos.programs import Program, Shape, library, render
-from ftray.chaos.programs.steps import (
+from chaos.programs import Program, Shape, library, render
+from chaos.programs.steps import (
     Actor,
     Arg,
     Backlog,
@@ -28,16 +24,21 @@ from ftray.chaos.programs.steps import (
     Survey,
     Where,
 )
+from ftray.base.config import config_from
+from ftray.base.user_input.files import Document
+from ftray.base.wire.durable_calls import with_key
+from ftray.chaos.faults import Fault, FaultKind
 from ftray.features.durable.log.similarity import Similarity
 from ftray.owner.shell.core import get_core
 from ftray.raylet.memory.node import monitor as memory_monitor
-from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.aims import Aims
-from ftray.sim.cluster.fault_drawing import GROUPS
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
-from ftray.sim.cluster.settings import EXTREMES
+from ftray.sim.cluster.layout import Layout
 from ftray.util.queue_channel import _ActorEnd
+from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.fault_drawing import GROUPS
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
+from property_tests.searches.cluster.settings import EXTREMES
 
 pytestmark = pytest.mark.heavy
 

@@ -34,8 +34,8 @@ from ftray.features.succession.worker.escapes import EXIT_WAIT_S
 from ftray.gcs.state.commands import KillActor
 from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
-from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -31,7 +31,7 @@ from ftray.exceptions import (
     ObjectReconstructionFailedMaxAttemptsExceededError,
     TaskCancelledError,
 )
-from ftray.sim.cluster.scenario import Fault
+from property_tests.searches.cluster.scenario import Fault
 
 pytestmark = pytest.mark.heavy
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 import ftray
+from chaos.programs import Shape
 from ftray.chaos.evidence.observing import observe
-from ftray.chaos.programs import Shape
 from ftray.owner.shell.runtime.observer import TaskObserver
-from ftray.sim.cluster.runner import simulate
+from property_tests.searches.cluster.runner import simulate
 
 
 class Log(TaskObserver):

@@ -9,13 +9,14 @@ import pytest
 from support.aimed_faults import isolation_of
 from support.simulation import QUICK_DEATHS, simulated
 
+from chaos.programs import Program, Shape
+from chaos.programs.steps import Survey
 from ftray.base import system
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.chaos.programs import Program, Shape
-from ftray.chaos.programs.steps import Survey
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Layout, Scenario
+from ftray.sim.cluster.layout import Layout
 from ftray.util.multiprocessing import Pool
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Scenario
 
 pytestmark = pytest.mark.heavy
 

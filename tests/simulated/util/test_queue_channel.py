@@ -10,9 +10,9 @@ from support.processes import wait_until
 from support.simulation import id_of, simulated
 
 import ftray
+from chaos.programs.relays import ABOVE_CHANNEL_BYTES
 from ftray.base import system
 from ftray.base.config import Config
-from ftray.chaos.programs.relays import ABOVE_CHANNEL_BYTES
 from ftray.exceptions import ActorDiedError, SerializationError
 from ftray.util import queue as queue_module
 from ftray.util.queue import Empty, Full, Queue

@@ -19,16 +19,16 @@ from support.processes import ROOT, overlap_max
 from support.simulation import SimulatedCluster
 
 import ftray
+from chaos.programs import Shape
 from ftray.base import system
 from ftray.base.wire.domains import MARKET_LABEL
-from ftray.chaos.programs import Shape
 from ftray.exceptions import WorkerCrashedError
 from ftray.owner.shell.core import get_core
-from ftray.sim.cluster.runner import simulate
-from ftray.sim.cluster.scenario import Layout
+from ftray.sim.cluster.layout import Layout
 from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ftray.util.queue import Queue
+from property_tests.searches.cluster.runner import simulate
 
 BLOCK = 200_000
 MIB = 1 << 20

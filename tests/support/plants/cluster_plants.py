@@ -30,9 +30,9 @@ from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.raylet.raylet import Raylet
-from ftray.sim.cluster.runner import Report, run_scenario
-from ftray.sim.cluster.scenario import Choices, draw_scenario
 from ftray.store.copy_placement import Domains
+from property_tests.searches.cluster.runner import Report, run_scenario
+from property_tests.searches.cluster.scenario import Choices, draw_scenario
 
 MISS_CHANCE = 1e-4
 FREED = "owner has freed|raised (ObjectFreedError|ObjectLostError|OwnerDiedError)"

@@ -37,9 +37,9 @@ from ftray.gcs.state.tables import Change
 from ftray.gcs.watchers import WatchHub
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.scheduling.bundles import NodeBundles
-from ftray.sim.heads.faults import Fault
-from ftray.sim.heads.head import Head, Hooks
-from ftray.sim.heads.world import Options
+from property_tests.searches.heads.faults import Fault
+from property_tests.searches.heads.head import Head, Hooks
+from property_tests.searches.heads.world import Options
 
 Patch = pytest.MonkeyPatch
 

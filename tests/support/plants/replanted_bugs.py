@@ -29,9 +29,9 @@ from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
-from ftray.sim.cluster.runner import run_scenario
-from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
 from ftray.worker import main as worker_main
+from property_tests.searches.cluster.runner import run_scenario
+from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
 
 FIRST_SEED = 800_000
 CPU_S_MAX = 480.0

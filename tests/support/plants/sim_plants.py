@@ -1,5 +1,5 @@
 """What tests plant into the simulator's runs beside the defects of `planted`: for the tests of determinism, and for the
-workers of `ftray.sim.batch`.
+workers of `property_tests.searches.batch`.
 
 Each is a context: `with a_set_decides(): ...`. Worker processes enter one by `work_with("a_set_decides")`.
 """
@@ -20,10 +20,10 @@ from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.handlers import HANDLERS
 from ftray.raylet.raylet import Raylet
-from ftray.sim import batch
-from ftray.sim.heads import search as head_search
-from ftray.sim.heads.head import Head
-from ftray.sim.heads.runner import run_seed
+from property_tests.searches import batch
+from property_tests.searches.heads import search as head_search
+from property_tests.searches.heads.head import Head
+from property_tests.searches.heads.runner import run_seed
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Which suites run when all do, and what a wrong name gives (ftray/chaos/batch.py)."""
+"""Which suites run when all do, and what a wrong name gives (chaos/batch.py)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from ftray.chaos import batch
+from chaos import batch
 from ftray.chaos.suites import names, read_named
 
 

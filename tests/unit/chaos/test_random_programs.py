@@ -14,11 +14,11 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given, settings
 
-from ftray.chaos.programs import Program, Reporter, Shape, draw_program, expected_values, render, shrink
-from ftray.chaos.programs.oracle import item_ranges, mix
-from ftray.chaos.programs.records import digest
-from ftray.chaos.programs.simplifying import simpler_steps
-from ftray.chaos.programs.steps import (
+from chaos.programs import Program, Reporter, Shape, draw_program, expected_values, render, shrink
+from chaos.programs.oracle import item_ranges, mix
+from chaos.programs.records import digest
+from chaos.programs.simplifying import simpler_steps
+from chaos.programs.steps import (
     ALWAYS,
     ENDLESS,
     EVENT_LOOPS,
@@ -33,7 +33,7 @@ from ftray.chaos.programs.steps import (
     Take,
     Wait,
 )
-from ftray.chaos.programs.strategies import minimize, programs
+from chaos.programs.strategies import minimize, programs
 
 pytestmark = pytest.mark.heavy
 
@@ -138,7 +138,7 @@ def test_programs_with_transfers_are_valid_and_define_all_that_they_use():
 
 def test_a_seed_gives_one_source_under_any_hash_seed_without_optional_packages(sample):
     code = (
-        "import random, sys, zlib; sys.modules.update(hypothesis=None, numpy=None); from ftray.chaos.programs import *;"
+        "import random, sys, zlib; sys.modules.update(hypothesis=None, numpy=None); from chaos.programs import *;"
         "drawn = [draw_program(random.Random(seed), Shape(store_bytes=2 << 20)) for seed in range(20)];"
         "print(zlib.crc32(''.join(map(render, drawn)).encode()))"
     )

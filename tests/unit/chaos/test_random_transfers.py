@@ -8,13 +8,14 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from chaos.programs import FaultSummary, Outcome, Program, Shape, judge, render, shrink
+from chaos.programs.records import Statement
+from chaos.programs.simplifying import simpler_steps
+from chaos.programs.steps import Account, Audit, Call, Inspect, Kill, Payment, Transfer
 from ftray.base.user_input.files import Document, UserFileError
-from ftray.chaos.programs import FaultSummary, Outcome, Program, Shape, judge, render, shrink
-from ftray.chaos.programs.records import Statement
-from ftray.chaos.programs.simplifying import simpler_steps
-from ftray.chaos.programs.steps import Account, Audit, Call, Inspect, Kill, Payment, Transfer
-from ftray.sim.cluster import scenario_files
-from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
+from ftray.sim.cluster.layout import Layout
+from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
 
 NONE = FaultSummary()
 SINGLE = (NONE, FaultSummary(worker_kills=1), FaultSummary(node_deaths=1), FaultSummary(drains=1, silences=2))

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.base.config import Config
-from ftray.chaos.fault_log import FaultLog, LoggedFault
-from ftray.chaos.faults import FaultKind
-from ftray.chaos.programs import FaultSummary, Outcome, Program, Run, Shape, expected_values, judge, judge_resumed
-from ftray.chaos.programs.expectations import (
+from chaos.programs import FaultSummary, Outcome, Program, Run, Shape, expected_values, judge, judge_resumed
+from chaos.programs.expectations import (
     ACTOR_DIED,
     CANCELLED,
     CRASHED,
@@ -22,7 +19,10 @@ from ftray.chaos.programs.expectations import (
     UNAVAILABLE,
     Expectations,
 )
-from ftray.chaos.programs.steps import ALWAYS, Actor, Arg, Call, Cancel, Drop, Exit, Kill, Put, Read, Take, Where
+from chaos.programs.steps import ALWAYS, Actor, Arg, Call, Cancel, Drop, Exit, Kill, Put, Read, Take, Where
+from ftray.base.config import Config
+from ftray.chaos.fault_log import FaultLog, LoggedFault
+from ftray.chaos.faults import FaultKind
 from ftray.chaos.workloads.random_programs import summarize
 
 BIG = (200_000,)

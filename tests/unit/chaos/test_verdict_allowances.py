@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftray.chaos.programs import FaultSummary, Program, Run, Shape, judge
-from ftray.chaos.programs.expectations import EVICTED, NOT_REBUILT, Expectations
-from ftray.chaos.programs.steps import Actor, Arg, Call, Read
+from chaos.programs import FaultSummary, Program, Run, Shape, judge
+from chaos.programs.expectations import EVICTED, NOT_REBUILT, Expectations
+from chaos.programs.steps import Actor, Arg, Call, Read
 
 LARGE = (200_000,)
 DURABLE = Actor(1, restarts=-1, retries=-1, durable=True)

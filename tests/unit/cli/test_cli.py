@@ -116,7 +116,7 @@ def test_version() -> None:
         (["start", "--head", "--num-cpus", "nan"], "at least 0"),
         (["start", "--head", "--num-cpus", "many"], "not a number"),
         (["status", "--interval", "nan"], "not a number"),
-        (["sim", "week", "--day-seconds", "nan"], "not a number"),
+        (["sim", "run", "--cpu-seconds", "nan"], "not a number"),
         (["start", "--head", "--resources", "{"], "not valid JSON"),
         (["start", "--head", "--resources", "[1]"], "not a JSON object"),
         (["start", "--head", "--resources", '{"a": "b"}'], "not a number"),

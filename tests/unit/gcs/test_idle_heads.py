@@ -14,8 +14,8 @@ from ftray.gcs.raft.idle import ACK_EVERY
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.server import GcsServer
-from ftray.sim.heads.head import Head
-from ftray.sim.heads.world import Options, World
+from property_tests.searches.heads.head import Head
+from property_tests.searches.heads.world import Options, World
 
 SECONDS = 10
 APPENDS = 34

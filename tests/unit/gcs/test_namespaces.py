@@ -34,7 +34,7 @@ NAMESPACE_POSITIONS = {
 }
 """The functions that take a namespace, with its position among their arguments."""
 USES_NAMESPACES = re.compile("|".join((*NAMESPACE_POSITIONS, r"\bNamespace\(")))
-WITH_PRIVATE_GCS = ("ftray/sim/heads/", "ftray/perf/")
+WITH_PRIVATE_GCS = ("property_tests/searches/heads/", "benchmarks/")
 """These harnesses write only to heads that they have started themselves."""
 
 

@@ -14,16 +14,16 @@ from ftray.gcs.replica import SingleReplica
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Result, Table, kv_key
-from ftray.sim.heads.checks import Checks
-from ftray.sim.heads.faults import Fault
-from ftray.sim.heads.head import CLUSTER, Head, Hooks
-from ftray.sim.heads.network import Network
-from ftray.sim.heads.process import Process
-from ftray.sim.heads.runner import run_seed
-from ftray.sim.heads.world import Options
 from ftray.sim.kernel.disk import Disk, SimFiles
 from ftray.sim.kernel.engine import Simulation
-from ftray.sim.search import LIVENESS
+from property_tests.searches.heads.checks import Checks
+from property_tests.searches.heads.faults import Fault
+from property_tests.searches.heads.head import CLUSTER, Head, Hooks
+from property_tests.searches.heads.network import Network
+from property_tests.searches.heads.process import Process
+from property_tests.searches.heads.runner import run_seed
+from property_tests.searches.heads.world import Options
+from property_tests.searches.search import LIVENESS
 
 pytestmark = pytest.mark.heavy
 

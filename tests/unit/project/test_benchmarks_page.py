@@ -6,13 +6,13 @@ from xml.etree import ElementTree
 
 import pytest
 
-from ftray.perf import catalog
-from ftray.perf.published.chart import chart
-from ftray.perf.published.page import headlines, page, readme_with
-from ftray.perf.published.publishing import finish, read, resumed, write
-from ftray.perf.published.results import Results
-from ftray.perf.published.sections import EVERYDAY, SECTIONS, SORTS
-from ftray.perf.runner import SOURCE, BenchmarkError
+from benchmarks import catalog
+from benchmarks.published.chart import chart
+from benchmarks.published.page import headlines, page, readme_with
+from benchmarks.published.publishing import finish, read, resumed, write
+from benchmarks.published.results import Results
+from benchmarks.published.sections import EVERYDAY, SECTIONS, SORTS
+from benchmarks.runner import SOURCE, BenchmarkError
 
 ROWS = {
     "join": {"ftray": [1.0], "dask": [2.0]},
@@ -69,7 +69,7 @@ def test_a_run_resumes_without_its_failures_and_only_on_its_machine() -> None:
 
 def test_only_a_whole_run_without_failures_or_options_is_published(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     published = []
-    monkeypatch.setattr("ftray.perf.published.publishing.publish", published.append)
+    monkeypatch.setattr("benchmarks.published.publishing.publish", published.append)
     write(RESULTS, tmp_path)
     with pytest.raises(BenchmarkError, match="a system failed in iterative"):
         finish(tmp_path, is_whole=True)

@@ -104,7 +104,7 @@ OF_WHO_USES_THEM = {
     "gevent", "grpc", "polars", "pyarrow", "torch",
 }  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""
-PERF = ROOT / "ftray" / "perf"
+PERF = ROOT / "benchmarks"
 RELEASED_BENCHMARKS = {*PERF.glob("*.py"), *PERF.glob("micro/*.py")} - {PERF / "systems.py"}
 """The code of `ftray microbenchmark`. The other suites run in environments that `make bench` installs."""
 

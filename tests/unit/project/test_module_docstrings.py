@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-TREES = ("ftray", "chaos", "fuzz", "tests", "property_tests", ".ci")
+TREES = ("ftray", "chaos", "benchmarks", "tests", "property_tests", ".ci")
 PRONOUN = re.compile(r"\s*(It|Its|Those|These|They)\b")
 OPENS_WITH_TEXT = re.compile(r'"""[^\s"\\]')
 

@@ -16,15 +16,15 @@ import pytest
 from click.testing import CliRunner
 from support.plants.sim_plants import deletes_do_nothing, program
 
-from ftray.cli.sim import command
-from ftray.sim import batch
-from ftray.sim.batch import run_batch
-from ftray.sim.heads import schedules
-from ftray.sim.heads.faults import LEADER, Fault
-from ftray.sim.heads.runner import Outcome, faults_of, run_seed
-from ftray.sim.heads.search import HeadSearch
-from ftray.sim.heads.world import Options
-from ftray.sim.search import CRASH, SAFETY
+from property_tests.searches import batch
+from property_tests.searches.__main__ import command
+from property_tests.searches.batch import run_batch
+from property_tests.searches.heads import schedules
+from property_tests.searches.heads.faults import LEADER, Fault
+from property_tests.searches.heads.runner import Outcome, faults_of, run_seed
+from property_tests.searches.heads.search import HeadSearch
+from property_tests.searches.heads.world import Options
+from property_tests.searches.search import CRASH, SAFETY
 
 pytestmark = pytest.mark.heavy
 
@@ -63,7 +63,7 @@ class Kept:
 
 
 def no_workers() -> bool:
-    return not any("ftray.sim.batch" in " ".join(each.cmdline()) for each in psutil.Process().children())
+    return not any("property_tests.searches.batch" in " ".join(each.cmdline()) for each in psutil.Process().children())
 
 
 def test_several_processes_find_the_same_as_one() -> None:
@@ -104,7 +104,7 @@ def test_a_seed_whose_process_dies_has_failed_and_the_others_run(monkeypatch: py
     run_batch(range(6), HeadSearch(SHORT), kept, jobs=2)
     assert {seed for seed, each in kept.outcomes.items() if each.ok} == {0, 1, 3, 4, 5}
     assert kept.outcomes[2].kind == CRASH and "signal SIGKILL" in kept.outcomes[2].message
-    assert kept.outcomes[2].replay == "ftray sim run --seed 2 --clients 3 --seconds 1.0"
+    assert kept.outcomes[2].replay == "python -m property_tests.searches heads --seed 2 --clients 3 --seconds 1.0"
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
@@ -119,9 +119,10 @@ def test_a_listener_can_stop_the_workers(jobs: int) -> None:
 
 
 def test_ctrl_c_ends_a_batch_with_the_results_so_far() -> None:
-    words = ["sim", "run", "--seeds", "0..99999", "--seconds", "1", "--jobs", "2", "--json"]
+    words = ["heads", "--seeds", "0..99999", "--seconds", "1", "--jobs", "2", "--json"]
     process = subprocess.Popen(
-        [sys.executable, "-m", "ftray.cli", *words], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+        [sys.executable, "-m", "property_tests.searches", *words],
+        cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         text=True, process_group=0,
     )  # fmt: skip
     workers: list[psutil.Process] = []
@@ -208,7 +209,7 @@ def test_a_file_that_is_no_schedule_is_named_and_refused(text: str | None, compl
     path = tmp_path / "bad.json"
     if text is not None:
         path.write_bytes(text.encode("latin-1"))
-    result = CliRunner().invoke(command, ["run", "--seed", "1", "--schedule", str(path)])
+    result = CliRunner().invoke(command, ["heads", "--seed", "1", "--schedule", str(path)])
     assert result.exit_code == 2
     assert complaint in result.output and str(path) in result.output
 
@@ -229,7 +230,7 @@ def test_a_schedule_may_be_saved_by_any_editor(encoding: str, tmp_path: Path) ->
 
 
 def invoke(*words: str) -> tuple[int, str]:
-    result = CliRunner().invoke(command, ["run", *words])
+    result = CliRunner().invoke(command, ["heads", *words])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
     return result.exit_code, result.output
 
@@ -255,7 +256,7 @@ def test_the_command_shows_the_failure_and_how_to_replay_it(tmp_path: Path) -> N
         code, output = invoke("--seed", "1", "--seconds", "1.5", "--faults", "clock", "--out", str(tmp_path / "made"))
     assert code == 1
     assert "\nseed 1: safety failure: " in output  # at once, before it is made smaller
-    assert "  ftray sim run --seed 1 --seconds 1.5 --faults clock\n" in output
+    assert "  python -m property_tests.searches heads --seed 1 --seconds 1.5 --faults clock\n" in output
     assert "The end of the event log" in output and "Faults (shrunk from " in output
     (path,) = (tmp_path / "made").iterdir()
     assert f"--schedule {path}" in output and output.splitlines()[-1].endswith(str(path))
@@ -286,7 +287,7 @@ def test_an_interrupted_batch_reports_the_seeds_that_ran(monkeypatch: pytest.Mon
     assert code == 1  # since something was found
     assert "interrupted after 1 of 10 seeds, 1 failed" in output
     assert "running when interrupted: seeds 1, 2\n" in output
-    assert output.splitlines()[-1] == "  safety: ftray sim run --seed 1"
+    assert output.splitlines()[-1] == "  safety: python -m property_tests.searches heads --seed 1"
 
 
 @pytest.mark.parametrize(

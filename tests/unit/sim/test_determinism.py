@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from support.plants.sim_plants import a_set_decides, program, the_real_clock_decides
 
-from ftray.sim import batch
-from ftray.sim.batch import run_batch
-from ftray.sim.heads.runner import Outcome, run_seed
-from ftray.sim.heads.search import HeadSearch
-from ftray.sim.heads.world import Options
-from ftray.sim.search import NONDETERMINISM, compared
+from property_tests.searches import batch
+from property_tests.searches.batch import run_batch
+from property_tests.searches.heads.runner import Outcome, run_seed
+from property_tests.searches.heads.search import HeadSearch
+from property_tests.searches.heads.world import Options
+from property_tests.searches.search import NONDETERMINISM, compared
 
 pytestmark = pytest.mark.heavy
 
@@ -62,11 +62,12 @@ def test_another_seed_is_another_run() -> None:
 
 @pytest.mark.parametrize("heads", [3, 5])
 def test_the_command_prints_the_same_trace_under_any_hash_seed(heads: int) -> None:
-    words = ["sim", "run", "--seed", "7", "--heads", str(heads), "--seconds", "2", "--json"]
+    words = ["heads", "--seed", "7", "--heads", str(heads), "--seconds", "2", "--json"]
     answers = [
         json.loads(
             subprocess.run(
-                [sys.executable, "-m", "ftray.cli", *words], env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT,
+                [sys.executable, "-m", "property_tests.searches", *words],
+                env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT,
                 check=True, capture_output=True, text=True,
             ).stdout
         )

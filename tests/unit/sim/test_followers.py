@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.sim.heads.faults import Fault
-from ftray.sim.heads.runner import run_seed
-from ftray.sim.heads.world import Options, World
+from property_tests.searches.heads.faults import Fault
+from property_tests.searches.heads.runner import run_seed
+from property_tests.searches.heads.world import Options, World
 
 LENGTH_MS = 6_000.0
 

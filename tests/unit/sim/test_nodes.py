@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from ftray.gcs.state.tables import NodeState
-from ftray.sim.heads.head import Head
-from ftray.sim.heads.members import Member
-from ftray.sim.heads.world import Options, World, _log_to, _tuned
+from property_tests.searches.heads.head import Head
+from property_tests.searches.heads.members import Member
+from property_tests.searches.heads.world import Options, World, _log_to, _tuned
 
 CALM = Options(faults=(), clients=1, schedule=())
 

@@ -19,12 +19,12 @@ from support.plants.planted import (
 from ftray.gcs.raft.messages import TimeoutNow
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.requests import Request
-from ftray.sim.heads.clients import WatchClient
-from ftray.sim.heads.head import Head
-from ftray.sim.heads.process import Process
-from ftray.sim.heads.runner import Outcome, run_seed
-from ftray.sim.heads.world import Options, World, _tuned
-from ftray.sim.search import CRASH, LIVENESS, SAFETY
+from property_tests.searches.heads.clients import WatchClient
+from property_tests.searches.heads.head import Head
+from property_tests.searches.heads.process import Process
+from property_tests.searches.heads.runner import Outcome, run_seed
+from property_tests.searches.heads.world import Options, World, _tuned
+from property_tests.searches.search import CRASH, LIVENESS, SAFETY
 
 pytestmark = pytest.mark.heavy
 

@@ -1,4 +1,4 @@
-"""`ftray sim programs`: the command, its reports, and scenario files."""
+"""`python -m property_tests.searches programs`: the command, its reports, and scenario files."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from click.testing import CliRunner
 from support.plants.sim_plants import program
 
 import ftray
+from chaos.programs import Program, Shape, render
+from chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
 from ftray.base.user_input.files import Document
-from ftray.chaos.programs import Program, Shape, render
-from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
-from ftray.cli.sim import command
-from ftray.sim import batch, input_files
-from ftray.sim.cluster import scenario_files
-from ftray.sim.cluster import search as program_search
-from ftray.sim.cluster.scenario import Choices, Fault, Layout, Scenario, draw_scenario
+from ftray.sim.cluster.layout import Layout
+from property_tests.searches import batch, input_files
+from property_tests.searches.__main__ import command
+from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster import search as program_search
+from property_tests.searches.cluster.scenario import Choices, Fault, Scenario, draw_scenario
 
 pytestmark = pytest.mark.heavy
 
@@ -100,7 +101,7 @@ def test_a_failure_is_shrunk_saved_and_replayed(
     saved, script = sorted(out.iterdir())
     shrunk = scenario_files.read(saved)
     assert (shrunk.program.steps, shrunk.faults) == ((Put(0),), ()) and script.read_text() == render(shrunk.program)
-    words = shlex.split(output.splitlines()[-1].partition("ftray sim programs")[2])
+    words = shlex.split(output.splitlines()[-1].partition("python -m property_tests.searches programs")[2])
     code, again = invoke(*words, "--no-shrink", "--out", out, "--json")
     (failure,) = json.loads(again)["failed"]
     assert code == 1 and f"Trace: {failure['trace']}" in output and failure["scenario_file"] == str(saved)
@@ -118,7 +119,7 @@ def test_fail_fast_stops_at_the_first_failure(scenario_file: Path, tmp_path: Pat
 def test_the_replay_command_has_all_options() -> None:
     search = program_search.ProgramSearch(Choices(heads=3, nodes=2, calls=4, groups=("crash", "cut")), debug=True)
     options = "--seed 7 --heads 3 --nodes 2 --calls 4 --faults crash,cut --log-level debug"
-    assert search.crashed(7, "it died").replay == f"ftray sim programs {options}"
+    assert search.crashed(7, "it died").replay == f"python -m property_tests.searches programs {options}"
 
 
 def test_the_replay_command_of_a_saved_failure_has_no_options_that_its_file_decides(tmp_path: Path) -> None:
@@ -144,9 +145,9 @@ def test_without_greenlet_it_names_the_package_to_install(monkeypatch: pytest.Mo
     assert code == 2 and "needs greenlet" in output and "pip install '.[sim]'" in output
 
 
-@pytest.mark.parametrize("words", [["--help"], ["run", "--help"]])
+@pytest.mark.parametrize("words", [["--help"], ["heads", "--help"]])
 def test_the_other_help_texts_point_to_it(words: list[str]) -> None:
-    assert "ftray sim programs" in " ".join(CliRunner().invoke(command, words).output.split())
+    assert "python -m property_tests.searches programs" in " ".join(CliRunner().invoke(command, words).output.split())
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.cli.sim_scheduling import scheduling
-from ftray.sim.scheduling.judge import Trait, judge, may_be_slow, repeated_tasks, slowdown
-from ftray.sim.scheduling.kinds import KINDS
-from ftray.sim.scheduling.record import Attempt, Level, Record, Request, Span, Work
+from property_tests.searches.commands.scheduling import scheduling
+from property_tests.searches.scheduling.judge import Trait, judge, may_be_slow, repeated_tasks, slowdown
+from property_tests.searches.scheduling.kinds import KINDS
+from property_tests.searches.scheduling.record import Attempt, Level, Record, Request, Span, Work
 
 SMALL = Work("small", 1_000)
 PRODUCER = Work("producer", 100, stored_bytes=5)

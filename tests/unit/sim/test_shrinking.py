@@ -14,13 +14,13 @@ import pytest
 from click.testing import CliRunner
 from support.plants.planted import PLANTED, Planted
 
-from ftray.cli.sim import command
-from ftray.sim.heads import schedules, shrinking
-from ftray.sim.heads.faults import LEADER, Fault
-from ftray.sim.heads.runner import Outcome, faults_of, replay, run_seed
-from ftray.sim.heads.shrinking import NOT_INSTALLED, Shrinker, alike, head_of
-from ftray.sim.heads.world import Options
-from ftray.sim.search import CRASH, SAFETY
+from property_tests.searches.__main__ import command
+from property_tests.searches.heads import schedules, shrinking
+from property_tests.searches.heads.faults import LEADER, Fault
+from property_tests.searches.heads.runner import Outcome, faults_of, replay, run_seed
+from property_tests.searches.heads.shrinking import NOT_INSTALLED, Shrinker, alike, head_of
+from property_tests.searches.heads.world import Options
+from property_tests.searches.search import CRASH, SAFETY
 
 SEED = 3
 
@@ -89,7 +89,7 @@ def test_a_schedule_that_allows_no_change_is_named_by_numbers(monkeypatch: pytes
         right = {DRAWN[2], DRAWN[5]} <= set(faults) and (options.clients, options.seconds) == (CLIENTS, 6.0)
         return "wrong" if right else ""
 
-    assert shrinker(monkeypatch, rule)[0].run().replay == "ftray sim run --seed 3 --only 2,5"
+    assert shrinker(monkeypatch, rule)[0].run().replay == "python -m property_tests.searches heads --seed 3 --only 2,5"
 
 
 def test_one_failure_is_not_shrunk_into_another(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +141,7 @@ def test_without_hypothesis_faults_are_only_removed_and_a_note_explains_it(monke
     made, _ = shrinker(monkeypatch, both(2, 5))
     monkeypatch.setitem(sys.modules, "hypothesis", None)
     found = made.run()
-    assert found.replay == "ftray sim run --seed 3 --only 2,5"
+    assert found.replay == "python -m property_tests.searches heads --seed 3 --only 2,5"
     assert NOT_INSTALLED in str(found) and "pip install 'ftray[sim]'" in NOT_INSTALLED
 
 
@@ -161,14 +161,14 @@ def test_a_planted_defect_is_shrunk_and_replayed(name: str, tmp_path: Path, monk
     outcomes = (run_seed(seed, each.options, each.hooks) for seed in range(each.first, each.first + each.seeds_max))
     failed = next(outcome for outcome in outcomes if not outcome.ok)
     monkeypatch.chdir(tmp_path)
-    words = ["run", *failed.replay.split()[3:], "--json"]
+    words = [*failed.replay.split()[3:], "--json"]
     answer = json.loads(CliRunner().invoke(command, words).output)
     (small,) = answer["failed"]
     assert small["kind"] == failed.kind and head_of(small["message"]) == head_of(failed.message)
     assert len(small["faults"]) <= 3 < len(failed.faults)
     assert Path(small["schedule_file"]).is_file()
     # As it was printed, from a shell in the same directory.
-    result = CliRunner().invoke(command, ["run", *small["replay"].split()[3:], "--json", "--no-shrink"])
+    result = CliRunner().invoke(command, [*small["replay"].split()[3:], "--json", "--no-shrink"])
     (again,) = json.loads(result.output)["failed"]
     assert (again["trace"], again["message"], again["log"]) == (small["trace"], small["message"], small["log"])
     assert again["replay"] == small["replay"] and result.exit_code == 1
@@ -189,11 +189,12 @@ def test_each_option_is_in_the_command_that_replays_it(
     path.write_bytes(schedules.encode((FAULT,)))
     asked: list[tuple[Any, Options]] = []
     monkeypatch.setattr(
-        "ftray.sim.batch.run_batch", lambda seeds, search, *_, **more: asked.append((seeds, search.options))
+        "property_tests.searches.batch.run_batch",
+        lambda seeds, search, *_, **more: asked.append((seeds, search.options)),
     )
     options = replace(Options(), **{name: SETTINGS[name]})  # type: ignore[arg-type]
     words = shlex.split(replay(12, options, str(path)))
-    assert words[:3] == ["ftray", "sim", "run"]
-    result = CliRunner().invoke(command, ["run", *words[3:]])
+    assert words[:4] == ["python", "-m", "property_tests.searches", "heads"]
+    result = CliRunner().invoke(command, words[3:])
     assert result.exit_code == 0, result.output
     assert asked == [(range(12, 13), options)]

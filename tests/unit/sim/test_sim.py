@@ -15,14 +15,14 @@ from ftray.gcs.journal_format import ENTRY, Record
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.handlers import HANDLERS
-from ftray.sim.heads.faults import KINDS, schedule
-from ftray.sim.heads.network import Network, SimLink
-from ftray.sim.heads.process import Process, SimReactor
-from ftray.sim.heads.runner import run_seed
-from ftray.sim.heads.world import Options, World
 from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
 from ftray.sim.kernel.engine import Simulation
-from ftray.sim.search import CRASH, LIVENESS, SAFETY
+from property_tests.searches.heads.faults import KINDS, schedule
+from property_tests.searches.heads.network import Network, SimLink
+from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.runner import run_seed
+from property_tests.searches.heads.world import Options, World
+from property_tests.searches.search import CRASH, LIVENESS, SAFETY
 
 PATH = Path("/gcs/journal")
 CLUSTER = b"C" * 16
@@ -355,10 +355,10 @@ def test_failures_are_classed(monkeypatch: pytest.MonkeyPatch) -> None:
     calm = Options(seconds=1.0, faults=())
     with monkeypatch.context() as patch:
         patch.setattr(World, "_unsettled", lambda world: "never")
-        patch.setattr("ftray.sim.heads.world.CONVERGE_MS", 200.0)
+        patch.setattr("property_tests.searches.heads.world.CONVERGE_MS", 200.0)
         assert run_seed(1, calm).kind == LIVENESS
     with monkeypatch.context() as patch:
-        patch.setattr("ftray.sim.heads.clients.TableClient._on_result", lambda client, what, result: 1 / 0)
+        patch.setattr("property_tests.searches.heads.clients.TableClient._on_result", lambda *_: 1 / 0)
         assert run_seed(1, calm).kind == CRASH
     with monkeypatch.context() as patch:
         patch.setitem(HANDLERS, KvDelete, lambda store, command: 1)

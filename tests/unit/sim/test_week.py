@@ -10,12 +10,12 @@ from collections.abc import Callable
 import pytest
 from click.testing import CliRunner
 
-from ftray.cli.sim_week import table, week
 from ftray.gcs.compaction import Compactor
 from ftray.gcs.state import job_keys
 from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.store import Store
-from ftray.sim.heads.week import Column, Limits, Options, Report, Week, judge
+from property_tests.searches.commands.week import table, week
+from property_tests.searches.heads.week import Column, Limits, Options, Report, Week, judge
 
 SHORT = Options(days=5, day_s=180.0, limits=Limits.small())
 Plant = Callable[[pytest.MonkeyPatch], None]

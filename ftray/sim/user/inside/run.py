@@ -33,7 +33,6 @@ from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.evidence.recorder import Recorder
 from ftray.chaos.evidence.repeats import RepeatRecorder
 from ftray.chaos.evidence.restarting import continue_job
-from ftray.chaos.programs import Shape
 from ftray.chaos.record import INTERNAL_ERROR
 from ftray.chaos.verdicts.facts import Fact, settled
 from ftray.chaos.verdicts.observation import Content, Observation, content_of, log_of
@@ -41,8 +40,8 @@ from ftray.chaos.verdicts.repeats import RepeatComparer
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import checkpoint_copies
 from ftray.sim.cluster.injector import Injector
+from ftray.sim.cluster.layout import Layout, Shape
 from ftray.sim.cluster.nodes import SimCluster
-from ftray.sim.cluster.scenario import Layout
 from ftray.sim.kernel.descriptors import NullDevice
 from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import Machine, Process

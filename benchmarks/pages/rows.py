@@ -1,0 +1,36 @@
+"""The rows of the suite `pages`: one for each page of the dashboard, with two distributions of the tasks.
+
+Role: pure data. In the group `one-owner` a driver has all tasks, and half of them wait. In `many-owners` each node has
+an equal share of finished ones.
+"""
+
+from __future__ import annotations
+
+from benchmarks.rows import BROWSER, Row, Suite
+
+SUITE = Suite(
+    "pages",
+    "the dashboard's pages in Chromium, on a large cluster",
+    environment=BROWSER,
+    settings={"nodes": 1_000, "tasks": 100_000},
+)
+LISTS = "overview faults nodes autoscaler jobs tasks stream actors usage objects groups logs"
+DETAILS = "task node job"
+
+
+def _page(page: str, one_owner: bool) -> Row:
+    return Row(
+        SUITE,
+        page if one_owner else f"{page}-many-owners",
+        f"the page `{page}`, with {'one owner' if one_owner else 'an owner on each node'}",
+        "programs:measure",
+        "ms",
+        arguments={"page": page, "one_owner": one_owner},
+        group="one-owner" if one_owner else "many-owners",
+        default=one_owner,
+        repeats=5,
+        fresh=False,
+    )
+
+
+ROWS = tuple(_page(page, one_owner) for one_owner in (True, False) for page in (*LISTS.split(), *DETAILS.split()))

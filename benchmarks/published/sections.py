@@ -1,0 +1,113 @@
+"""The sections of docs/benchmarks.md, with their methods and their rows, and the README's summary of them.
+
+Role: pure data. The rows are those of other suites. They all run in one environment, so one Ray is behind all figures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from benchmarks.everyday import rows as everyday
+from benchmarks.memory import rows as memory
+from benchmarks.micro import rows as micro
+from benchmarks.rows import COMPARISONS, Row
+from benchmarks.spot import rows as spot
+
+TIMEOUT_MAX_S = 300
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    name: str
+    title: str
+    method: str
+    rows: Sequence[Row]
+    whole_programs: bool = True
+
+
+def _named(rows: Sequence[Row], names: str) -> list[Row]:
+    by_name = {row.name: row for row in rows}
+    return [by_name[name] for name in names.split()]
+
+
+def _grouped(rows: Sequence[Row], *groups: str) -> list[Row]:
+    return [row for row in rows if row.group in groups]
+
+
+EVERYDAY = Section(
+    "everyday",
+    "Everyday programs on one machine",
+    "These programs run on the standard library's forked pools or joblib's default backend, and on ftray's "
+    "replacements for them. The time includes the start of the pool and its workers' imports. It leaves out "
+    "`ftray.init()`, which a script pays once and the alternatives do not need.",
+    everyday.ROWS,
+)
+DASK = Section(
+    "dask",
+    "Dask's arrays and frames",
+    "The same Dask program runs on ftray, with an object store of 400 MB, and on Dask's own cluster, with two worker "
+    "processes. The frames have 17 million rows. The queries are derived from TPC-H, at scale 1. The time leaves out "
+    "start-up and imports. The ratios depend on the data and the number of partitions.",
+    _grouped(memory.ROWS, "collections", "tpch"),
+)
+SORTS = Section(
+    "sorts",
+    "Sorting more than the store holds",
+    "Tasks cut blocks of random keys into ranges, and other tasks sort each range. The object store has 400 MB, so "
+    "both systems spill to disk. Such times vary by a third between runs.",
+    _grouped(memory.ROWS, "sorts"),
+)
+SPOT = Section(
+    "spot",
+    "Programs that keep losing nodes",
+    "Every 6 to 10 s, one, two or all four worker nodes are killed without notice, and replaced. Each system gets the "
+    f"same kills. A program needs 30 s undisturbed, and counts as unfinished after {spot.LIMIT_S} s. Its tasks sleep "
+    "instead of computing. On Ray they save their progress in the head's key-value store, and on Dask in the "
+    "scheduler. Ray's replacements start slowly on two cores, which counts against it here.",
+    _named(spot.ROWS, "iterative progress"),
+)
+RECOVERY = Section(
+    "recovery",
+    "Time to recover",
+    "The time runs from the fault to the next answer. A killed process is noticed at once, because its connections "
+    "close. A machine that loses power or freezes is noticed only by its silence, which takes longer. The leader is "
+    "the leading one of three heads. Recovery is several times slower when all CPUs are busy.",
+    _named(micro.ROWS, "retry restart nodes-lost durable-failover gcs-failover gcs-frozen machines-retry"),
+    whole_programs=False,
+)
+OPERATIONS = Section(
+    "operations",
+    "Single operations",
+    "These rows show the runtime's own cost, after a warm-up. Their tasks do nothing, so a program whose tasks compute "
+    "gains far less. `ftray microbenchmark --list` names many more.",
+    _named(
+        micro.ROWS,
+        "init tasks-sync tasks-1000 calls-sync calls-1000 durable-sync checkpoint-1000 actors-20 put-100mb get-80mb "
+        "machines-transfer",
+    ),
+    whole_programs=False,
+)
+SECTIONS = (EVERYDAY, DASK, SORTS, SPOT, RECOVERY, OPERATIONS)
+
+HEADLINES = (
+    ("everyday programs with pools and queues", EVERYDAY.rows, ("multiprocessing", "concurrent.futures", "joblib")),
+    ("Dask's arrays and frames", DASK.rows, ("dask",)),
+    ("sorting 2 GB with a store of 400 MB", SORTS.rows, ("ray",)),
+    ("recovering from a killed worker or actor", _named(micro.ROWS, "retry restart"), ("ray",)),
+    ("empty tasks and actor calls", _named(micro.ROWS, "tasks-sync tasks-1000 calls-sync calls-1000"), ("ray",)),
+)
+"""The README's table: a kind of work, all rows of that kind, and the systems to compare with."""
+
+
+def _as_published(row: Row, section: Section) -> Row:
+    return replace(
+        row,
+        systems=[replace(system, environment=COMPARISONS) for system in row.systems],
+        group=section.name,
+        timeout_s=min(row.timeout_s, TIMEOUT_MAX_S),
+    )
+
+
+ROWS = tuple(_as_published(row, section) for section in SECTIONS for row in section.rows)
+"""The rows of the selection `published`. Their names are the keys of docs/benchmarks.json."""

@@ -1,1 +1,0 @@
-"""Coverage-guided fuzzing of our own parsers: `python -m fuzz`. `targets.py` has them all."""

@@ -1,0 +1,1 @@
+"""Searches in the simulator that test ftray itself: `python -m property_tests.searches`, which `make sim` runs."""
