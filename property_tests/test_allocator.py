@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.allocator import Allocator
+from property_tests.validators.object_store import check_allocator
 
 PAGES = 48
 ALIGNMENT = 64
@@ -60,7 +61,7 @@ def test_the_allocator_agrees_with_a_naive_array_of_pages(steps: list[int]) -> N
             start, count = live.pop(-step % len(live))
             allocator.free(start * ALIGNMENT)
             pages[start : start + count] = bytes(count)
-        allocator.check()
+        check_allocator(allocator)
         assert allocator.used_bytes == sum(pages) * ALIGNMENT
         assert allocator.free_bytes == (PAGES - sum(pages)) * ALIGNMENT
         assert allocator.biggest_free_bytes == longest_gap(pages) * ALIGNMENT

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from ftray.base.wire.messages import PushActorTask, decode, encode
-from ftray.features.durable.log.call_audit import check_calls
 from ftray.features.durable.log.call_states import RAN, STAGED, TRANSITIONS, CallState
 from ftray.features.durable.log.call_table import Admission, CallTable, IllegalMoveError, IncomingCall
 from ftray.features.durable.log.records import BegunCall, DurableLog, Reply
+from property_tests.validators.durable_calls import check_calls
 
 ERROR = Reply(error=b"error")
 TIMEOUT = b"timeout"

@@ -28,6 +28,7 @@ from ftray.gcs.state.errors import CommandError, GcsError
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code, Result
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"c" * 16
 N, W, A, J, G = b"n" * 16, b"w" * 16, b"a" * 16, b"job1", b"g" * 16
@@ -127,7 +128,7 @@ def test_a_head_answers_any_input_and_restarts_with_the_same_state(seed: int) ->
             replica.flush()
         assert len(results) == 60 and not [result for result in results if result.code is Code.INTERNAL]
         assert max(len(result.message) for result in results) < 5_000
-        assert replica.state.check() == []
+        assert violations(replica.state) == []
         before = replica.state.snapshot()
         assert GcsState.restore(before, CLUSTER).snapshot() == before
         replica.close()
@@ -198,7 +199,7 @@ def test_foolish_commands_about_placement_groups_are_refused_in_a_few_words(seed
         result = state.apply(b"", 0, command)
         assert result.code is not Code.INTERNAL, (command, result)
         assert result.ok or 10 < len(result.message) <= MESSAGE_CHARS_MAX
-        assert state.check() == []
+        assert violations(state) == []
         if result.ok and isinstance(command, c.CreateGroup):
             assert all(len(group.bundles) <= 1_000 for group in state.store.placement_groups.values())
             if rng.random() < 0.5:  # an id that is taken would hide what else there is to refuse

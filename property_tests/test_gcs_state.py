@@ -18,6 +18,7 @@ from support.plugins.hypothesis_profiles import sequences
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import COMPACTED, GcsState
 from ftray.gcs.state.tables import ActorState, Code, JobState, NodeState, Result, Table
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"C" * 16
 CAUSE = c.DeathCauseRecord(reason="crashed")
@@ -595,7 +596,7 @@ class GcsMachine(RuleBasedStateMachine):
 
     @invariant()
     def sound(self) -> None:
-        assert self.state.check() == []
+        assert violations(self.state) == []
 
     @invariant()
     def as_the_twin_has_it(self) -> None:

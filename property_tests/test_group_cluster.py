@@ -25,6 +25,7 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import BundleState, GroupState, Result, Strategy
 from ftray.raylet.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken, EndLeases, NodeBundles
 from ftray.raylet.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"C" * 16
 JOB = b"job1"
@@ -374,7 +375,7 @@ class Cluster(RuleBasedStateMachine):
 
     @invariant()
     def sound(self) -> None:
-        assert self.state.check() == []
+        assert violations(self.state) == []
 
     @invariant()
     def no_bundle_is_held_twice(self) -> None:

@@ -17,6 +17,7 @@ from support.plugins.hypothesis_profiles import sequences
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import BundleState, GroupState, Strategy
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"C" * 16
 CAUSE = c.DeathCauseRecord(reason="crashed")
@@ -413,7 +414,7 @@ class GroupMachine(RuleBasedStateMachine):
     # --- always -------------------------------------------------------------------------------------------------------
 
     def sound(self) -> None:
-        assert self.state.check() == []
+        assert violations(self.state) == []
 
     def as_the_twin_has_it(self) -> None:
         records = self.state.store.placement_groups

@@ -10,6 +10,7 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state.namespaces import HANDLES, JOB_KEYS
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, JobState
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"C" * 16
 NODE = b"n" * 16
@@ -136,7 +137,7 @@ class JobKeys(RuleBasedStateMachine):
 
     @invariant()
     def same(self) -> None:
-        assert self.state.check() == []
+        assert violations(self.state) == []
         kept = {(row.namespace, row.key) for row in self.state.store.kv.values() if row.namespace != JOB_KEYS}
         assert kept == set(self.notes)
         entries = sum(row.namespace == JOB_KEYS for row in self.state.store.kv.values())

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, SLOT_BYTES, Ledger, Record
 from ftray.store.records import Created, Loan, MemoryLocation, StoreError
 from ftray.store.table import ObjectTable
+from property_tests.validators.object_store import check_table
 
 P = 4096
 ids = st.sampled_from([b"x", b"y", b"z"])
@@ -69,7 +70,7 @@ def test_loans_keep_the_table_consistent(steps: list[tuple]) -> None:
         elif kind == "drop":
             table.drop_client(client)
             loans.pop(client, None)
-        table.check()
+        check_table(table)
     for client in (b"a", b"b"):
         table.drop_client(client)
     for object_id in table.owned_by(b"owner"):

@@ -16,6 +16,7 @@ from support.plugins.hypothesis_profiles import sequences
 
 from ftray.store.records import UNSEALED, Created, Exists, Full, MemoryLocation, StoreError
 from ftray.store.table import ObjectTable
+from property_tests.validators.object_store import check_table
 
 P = 4096
 CAPACITY = 5
@@ -197,7 +198,7 @@ class Twin:
         self.sweep()
 
     def check(self) -> None:
-        self.table.check()
+        check_table(self.table)
         rows = sorted((row.object_id, row.size, row.state, sorted(row.pins.items())) for row in self.table.rows())
         twin = sorted(
             (

@@ -34,6 +34,7 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
+from property_tests.validators.object_store import check_table
 
 P = 4096
 PAGES = 6
@@ -365,7 +366,7 @@ class Twin:
 
     def check(self) -> None:
         table = self.store.table
-        table.check()
+        check_table(table)
         rows = list(table.rows())
         entries = {entry.object_id: entry for entry in table._objects.values() if entry.sealed}
         for object_id, content in list(self.sealed.items()):

@@ -27,6 +27,7 @@ from ftray.features.durable.replication.writer import StateWriter
 from ftray.gcs.state.replica_records import repair_rank, worker_rank
 from ftray.gcs.state.tables import ActorState
 from ftray.raylet.base.node_info import NodeStatus
+from property_tests.validators.state_replication import check_reader, check_writer
 
 ACTOR = b"actor"
 NODES = st.integers(0, 3)
@@ -163,7 +164,7 @@ class Process:
     def run(self):
         client = self.client
         world = self.world
-        client.check()
+        (check_reader if isinstance(client, StateReader) else check_writer)(client)
         effects, client.effects = client.effects, []
         for effect in effects:
             match effect:

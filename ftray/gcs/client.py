@@ -248,11 +248,6 @@ class GcsClient:
         return self._links.open and self._links.leads
 
     @property
-    def tracked_count(self) -> int:
-        """For leak checks: the number of commands, reads and watched tables."""
-        return len(self._commands) + len(self._reads) + len(self._keyed)
-
-    @property
     def responsive(self) -> bool:
         """Whether the client is `connected` and no ping is overdue."""
         return self.connected and not self._links.silent

@@ -171,11 +171,6 @@ class RaftHost(FailsAlone):
         """The endpoints of all known heads."""
         return tuple(sorted(member.endpoint for member in self.replica.members)) or self.heads
 
-    @property
-    def link_count(self) -> int:
-        """For leak checks: the number of links to heads and to clients."""
-        return len(self._links) + self.server.link_count
-
     def why_no_leader(self) -> str:
         others = [each for each in self.endpoints() if each != self.endpoint]
         linked = set(others).difference(self.replica.wanted())

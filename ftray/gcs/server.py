@@ -153,17 +153,6 @@ class GcsServer(FailsAlone):
         self._links.clear()
         self._nodes.clear()
 
-    @property
-    def link_count(self) -> int:
-        """For leak checks: the number of client links."""
-        return len(self._links)
-
-    def tracked_count(self) -> int | None:
-        """For leak checks: the number of items that the managers track; None unless this head leads."""
-        if (leader := self._leader) is None:
-            return None
-        return leader.actors.tracked_count + leader.groups.tracked_count + leader.health.tracked_count + len(self.loads)
-
     def status(self) -> dict[str, Any]:
         """For the CLI: the leader, the client count, why each pending actor waits, and `ReadService.status`."""
         state = self.replica.state

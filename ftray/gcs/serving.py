@@ -104,11 +104,6 @@ class ReadService:
 
     # --- catching up --------------------------------------------------------------------------------------------------
 
-    @property
-    def waiting_count(self) -> int:
-        """For leak checks: the number of waiting and deferred reads."""
-        return len(self._waits) + len(self._deferred)
-
     def has_caught_up(self, seen: int) -> bool:
         """Whether this head is recent enough for a client that has seen that revision."""
         if not self._replicated:

@@ -249,11 +249,6 @@ class WatchHub:
             self._catch_up(state, watcher)
 
     @property
-    def key_count(self) -> int:
-        """For leak checks: the number of watched keys."""
-        return len(self._by_key)
-
-    @property
     def has_lagging(self) -> bool:
         return bool(self._behind)
 

@@ -21,7 +21,6 @@ neighbours).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 PAGE_BYTES: Final = 4096
@@ -169,38 +168,6 @@ class Allocator:
     def rounded(self, size: int) -> int:
         """`size` rounded up to pages."""
         return -(-size // self.alignment) * self.alignment
-
-    def blocks(self) -> Iterator[tuple[int, int]]:
-        """Offset and size in bytes of each allocated block, unordered."""
-        for start, pages in self._used.items():
-            yield start * self.alignment, pages * self.alignment
-
-    def check(self) -> None:
-        """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
-        page = 0
-        free_before = False
-        for start, pages, free in sorted(
-            [(start, pages, False) for start, pages in self._used.items()]
-            + [(start, pages, True) for start, pages in self._free.items()]
-        ):
-            assert start == page, f"pages {page} to {start} belong to no block or to two"
-            assert pages > 0, f"an empty block at page {start}"
-            assert not (free and free_before), f"free neighbours at page {start} are not one block"
-            page = start + pages
-            free_before = free
-        assert page == self._mark <= self._pages, f"blocks end at page {page}, the mark is {self._mark}"
-        assert self._used_pages == sum(self._used.values())
-        assert self._ends == {start + pages: start for start, pages in self._free.items()}
-        by_size: dict[int, set[int]] = {}
-        for start, pages in self._free.items():
-            by_size.setdefault(pages, set()).add(start)
-        assert {pages: set(starts) for pages, starts in self._sizes.items()} == by_size
-        words: dict[int, int] = {}
-        for pages in by_size:
-            word = pages >> self._shift
-            words[word] = words.get(word, 0) | 1 << (pages & (1 << self._shift) - 1)
-        assert words == self._words
-        assert self._top == sum(1 << word for word in words)
 
     # --- the index by size -------------------------------------------------------------------------------------------
 

@@ -566,68 +566,6 @@ class ObjectTable:
         for entry in self._all():
             yield entry.row()
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
-        self._allocator.check()
-        entries = list(self._all())
-        self._check_blocks(entries)
-        for entry in entries:
-            self._check_entry(entry)
-        self._check_indexes(entries)
-        self._check_memory_totals(entries)
-        self._check_files(entries)
-
-    def _check_blocks(self, entries: list[StoredObject]) -> None:
-        here = [entry for entry in entries if entry.allocated_bytes and entry.offset != NOWHERE]
-        places = {entry.offset: entry.allocated_bytes for entry in here}
-        assert len(places) == len(here), "two objects at one offset"
-        lent = [(loan.offset, LEDGER_BYTES) for loan in self._loans]
-        lent += [(loan.next, loan.end - loan.next) for loan in self._loans if loan.next < loan.end]
-        assert sorted(self._allocator.blocks()) == sorted([*places.items(), *lent, *self._targets.values()])
-
-    def _check_entry(self, entry: StoredObject) -> None:
-        assert entry.allocated_bytes >= entry.size >= 0
-        assert all(count > 0 for count in entry.pins.values())
-        assert entry.pins or not entry.freed, "a freed object without pins"
-        assert entry.sealed or entry.pins == {entry.creator: 1}, "only its creator may pin an unsealed object"
-        idle = entry.sealed and not entry.pins and entry.offset != NOWHERE
-        assert (self._cached.get(entry.object_id) is entry) == (idle and (not entry.primary or entry.file > 0))
-        spillable = idle and entry.primary and not entry.file and entry.allocated_bytes > 0
-        assert (self._spillable.get(entry.object_id) is entry) == spillable
-        assert (entry.offset == NOWHERE) == (entry.is_spilled or bool(entry.lost)), "neither in memory nor on disk"
-        assert (entry.busy != IDLE) == (DISK in entry.pins) == (entry in self._jobs.values())
-        assert entry.busy in (IDLE, TRIMMING) or (entry.busy == RESTORING) == (entry.file > 0)
-
-    def _check_indexes(self, entries: list[StoredObject]) -> None:
-        pinned: dict[bytes, set[StoredObject]] = {}
-        for entry in entries:
-            for client in entry.pins:
-                pinned.setdefault(client, set()).add(entry)
-        assert {client: set(held) for client, held in self._clients.items()} == pinned
-        owned: dict[bytes, set[bytes]] = {}
-        for entry in self._objects.values():
-            owned.setdefault(entry.owner, set()).add(entry.object_id)
-        assert {owner: set(ids) for owner, ids in self._owned.items()} == owned
-        for client, object_id in self._released:
-            assert sum(client in entry.pins for entry in self._freed.get(object_id, ())) >= 1
-
-    def _check_memory_totals(self, entries: list[StoredObject]) -> None:
-        assert self.creating_bytes == sum(
-            entry.allocated_bytes for entry in entries if not entry.sealed and not entry.file
-        )
-        assert self._evictable_bytes == sum(entry.allocated_bytes for entry in self._cached.values())
-        assert self._freed_count == sum(entry.freed for entry in entries)
-        assert self.spillable_bytes == sum(entry.allocated_bytes for entry in self._spillable.values())
-        assert self.spilling_bytes == sum(entry.allocated_bytes for entry in entries if entry.busy == SPILLING)
-
-    def _check_files(self, entries: list[StoredObject]) -> None:
-        files = {entry.file: entry.size for entry in entries if entry.file}
-        assert self._files == len(files) == sum(entry.file > 0 for entry in entries), "two objects in one file"
-        assert self._file_bytes == sum(files.values())
-        assert not files.keys() & set(self._unlinks), "a file in use is queued for deletion"
-        spilled = [entry.size for entry in entries if entry.is_spilled]
-        assert (self._spilled_count, self._spilled_bytes) == (len(spilled), sum(spilled))
-
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _all(self) -> Iterator[StoredObject]:

@@ -19,6 +19,7 @@ from ftray.gcs.state.errors import ClusterMismatchError, CommandError, JournalEr
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
 from ftray.sim.kernel.disk import Disk, SimFiles
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"c" * 16
 REPLICA = b"r" * 16
@@ -163,7 +164,7 @@ def commands(data: bytes) -> None:
             result = state.apply(b"client", sequence, command)
             assert result.code is not Code.INTERNAL, (command, result)
         at += 2 + size
-    problems = state.check()
+    problems = violations(state)
     assert not problems, problems
     again = state.snapshot()
     assert GcsState.restore(again, CLUSTER).snapshot() == again

@@ -252,11 +252,6 @@ class GroupManager:
         tracked = self._tracked[group_id]
         return min(tracked.due_ms or inf, inf if tracked.report_ms is None else tracked.report_ms)
 
-    @property
-    def tracked_count(self) -> int:
-        """For leak checks: the number of groups."""
-        return len(self._tracked)
-
     def pending_reason(self, group_id: bytes) -> str:
         """A human-readable reason why the group's creation or removal is pending; empty if none."""
         tracked = self._tracked.get(group_id)

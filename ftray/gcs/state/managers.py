@@ -264,11 +264,6 @@ class ActorManager:
             self._wake_at_ms = min((self._wake_ms(self._tracked[each]) for each in self._waiting), default=inf)
         return self._wake_at_ms if self._wake_at_ms < inf else None
 
-    @property
-    def tracked_count(self) -> int:
-        """For leak checks: the number of actors, sent requests and resource holds."""
-        return sum(1 + len(each.sent) for each in self._tracked.values()) + self.placement.hold_count
-
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""
         tracked = self._tracked.get(actor_id)

@@ -243,11 +243,6 @@ class Placement:
         for ranking in self._rankings.values():
             ranking.stale[node_id] = None
 
-    @property
-    def hold_count(self) -> int:
-        """For leak checks: the number of holds."""
-        return len(self._holds)
-
     def is_silent(self, node_id: bytes) -> bool:
         return node_id in self._silent
 

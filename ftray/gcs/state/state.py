@@ -21,7 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ftray.gcs.state import commands as c
-from ftray.gcs.state import invariants, job_keys, user_keys
+from ftray.gcs.state import job_keys, user_keys
 from ftray.gcs.state.checks import Refusal, Value
 from ftray.gcs.state.failures import settle, shortened
 from ftray.gcs.state.handlers import HANDLERS
@@ -176,11 +176,6 @@ class GcsState:
         fresh, self._fresh = self._fresh, []
         return fresh
 
-    @property
-    def ring_count(self) -> int:
-        """For leak checks: the number of changes kept for watchers."""
-        return len(self._ring)
-
     def changes_since(self, revision: int, tables: Iterable[Table] | None = None) -> Sequence[Change] | _Compacted:
         """Changes after `revision` to the tables (default: all), oldest first, or COMPACTED.
 
@@ -240,7 +235,7 @@ class GcsState:
         record = self.store.kv.get(kv_key(namespace, key))
         return record.value if record is not None else None
 
-    # --- snapshots and checks ----------------------------------------------------------------------------------------
+    # --- snapshots ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
         """The whole state with checksum, version and cluster id. Equal states give equal bytes."""
@@ -260,10 +255,6 @@ class GcsState:
         state.cluster_id, state.revision, state.store, state.sessions = decode_snapshot(data, cluster_id)
         state._ring_floor = state.revision
         return state
-
-    def check(self) -> list[str]:
-        """The invariants that do not hold (there should be none)."""
-        return list(invariants.violations(self.store))
 
 
 def _weight(change: Change) -> int:

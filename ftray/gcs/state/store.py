@@ -14,8 +14,6 @@ death would cost a pass over all actors).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from ftray.base.ids import group_among
 from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
@@ -259,25 +257,6 @@ class Store:
 
     def _groups(self, index_key: IndexKey) -> list[GroupRecord]:
         return [self.placement_groups[key] for key in sorted(self._index.get(index_key, ()))]
-
-    @property
-    def index_count(self) -> int:
-        """For leak checks: the number of index keys."""
-        return len(self._index)
-
-    def index_faults(self) -> Iterator[str]:
-        """Differences between the indices and the tables (there must be none)."""
-        fresh = Store()
-        for table in Table:
-            for record in self.rows(table).values():
-                fresh.load(record)
-        if fresh._index != self._index:
-            yield "the indices differ from the tables"
-        for table in ENDED_MAX:
-            if set(fresh.ended[table]) != set(self.ended[table]):
-                yield f"the list of ended {table} differs from the table"
-            if len(self.ended[table]) > ENDED_MAX[table]:
-                yield f"more ended {table} are kept than {ENDED_MAX[table]}"
 
 
 def _place(record: Record) -> tuple[Table, bytes]:

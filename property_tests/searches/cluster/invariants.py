@@ -11,7 +11,6 @@ from typing import Any
 
 from ftray.base.ids import creator_of_group, creator_tag
 from ftray.features.durable.actor.mode import DurableMode
-from ftray.features.durable.log.call_audit import check_calls
 from ftray.features.succession.logic.escape_log import FUNCTION
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.state import GcsState
@@ -23,6 +22,8 @@ from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine, Process
+from property_tests.validators.durable_calls import check_calls
+from property_tests.validators.object_store import check_table
 
 UNUSED_LEASES_MAX = 500
 
@@ -123,7 +124,7 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
         ),
         *((process, core.runtime.lock, partial(_check_tasks, core)) for process, core in cluster.cores()),
         *((process, core.runtime.lock, partial(_check_durable_calls, core)) for process, core in cluster.cores()),
-        *((name, node.reactor.lock, node.raylet.store.table.check) for name, node in nodes),
+        *((name, node.reactor.lock, partial(check_table, node.raylet.store.table)) for name, node in nodes),
     ]
     for where, lock, check in audits:
         try:

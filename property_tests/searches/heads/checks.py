@@ -22,6 +22,7 @@ from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import KeyValue, NamedActors
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import Change, Record, Table
+from property_tests.validators.gcs_state import violations
 
 COUNT = Namespace("count")
 """The keys that clients write once each."""
@@ -193,4 +194,4 @@ class Checks:
                 self.problem(f"{head.name} lacks acknowledged writes: {lost[:5]}")
             if replica.state.snapshot() != first.state.snapshot():
                 self.problem(f"{head.name} and {heads[0].name} applied the same entries, but their states differ")
-            self.problems += [f"{head.name}: {each}" for each in replica.state.check()]
+            self.problems += [f"{head.name}: {each}" for each in violations(replica.state)]

@@ -461,7 +461,8 @@ class Life:
     def tracked_count(self) -> int:
         """The number of items that all clients hold in memory."""
         running = [each.gcs for each in self.machines if each.running]
-        return sum(gcs.tracked_count + len(gcs.failures) + len(gcs.endpoints) for gcs in running)
+        tables = ((gcs._commands, gcs._reads, gcs._keyed, gcs.failures, gcs.endpoints) for gcs in running)
+        return sum(len(table) for of_client in tables for table in of_client)
 
     def begin(self) -> None:
         self._begin_ms = self.sim.now_ms

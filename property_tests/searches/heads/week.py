@@ -41,6 +41,7 @@ from property_tests.searches.heads.life import Life
 from property_tests.searches.heads.network import Network
 from property_tests.searches.heads.process import errors_of
 from property_tests.searches.heads.world import _log_to, _tuned
+from property_tests.validators.gcs_state import violations
 
 DAY_S = 86_400.0
 SAMPLES = 24
@@ -245,7 +246,7 @@ class Week:
         if not self.sim.run(self.sim.now_ms + END_MS, self._settled):
             return [*self._problems(), f"the heads did not converge: {self._show()}"]
         states = [head.replica.state for head in self.heads if head.replica is not None]
-        problems = [f"{self.heads[0].name}: {each}" for each in states[0].check()]
+        problems = [f"{self.heads[0].name}: {each}" for each in violations(states[0])]
         if any(state.snapshot() != states[0].snapshot() for state in states):
             problems.append("the heads have applied the same entries, but hold different states")
         return [*self._problems(), *problems]
@@ -334,18 +335,20 @@ def measure(head: Head) -> dict[str, float]:
     for table, ended in state.store.ended.items():
         found[f"ended {_words(table)}"] = len(ended)
         found[f"live {_words(table)}"] = len(state.store.rows(table)) - len(ended)
-    found["indices"] = state.store.index_count
+    found["indices"] = len(state.store._index)
     found["sessions"] = len(state.sessions.last)
     found["forgotten clients"] = len(state.sessions.forgotten)
-    found["changes kept"] = state.ring_count
+    found["changes kept"] = len(state._ring)
     found["log entries in memory"] = len(replica.raft_log)
     found["journal"] = replica.raft_log.journal.size_bytes
     found["snapshot"] = len(state.snapshot())
-    found["watched keys"] = server.watchers.key_count
-    found["waiting reads"] = server.serving.waiting_count + replica.pending.waiting_count
-    found["links"] = host.link_count
-    if (tracked := server.tracked_count()) is not None:
-        found["managers' memory"] = tracked
+    found["watched keys"] = len(server.watchers._by_key)
+    found["waiting reads"] = len(server.serving._waits) + len(server.serving._deferred) + replica.pending.waiting_count
+    found["links"] = len(host._links) + len(server._links)
+    if (leader := server._leader) is not None:
+        actors = sum(1 + len(each.sent) for each in leader.actors._tracked.values())
+        tables = (leader.actors.placement._holds, leader.groups._tracked, leader.health._nodes, server.loads)
+        found["managers' memory"] = actors + sum(map(len, tables))
     return found
 
 

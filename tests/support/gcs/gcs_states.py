@@ -7,6 +7,7 @@ from typing import Any
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, Result, kv_key
+from property_tests.validators.gcs_state import violations
 
 CLUSTER = b"C" * 16
 JOB = b"job1"
@@ -38,7 +39,7 @@ class Gcs:
 
     def do(self, command: Any, client: bytes = b"", sequence: int = 0) -> Result:
         result = self.state.apply(client, sequence, command)
-        assert self.state.check() == []
+        assert violations(self.state) == []
         return result
 
     def actor(self, actor_id: bytes = A) -> ActorRecord:

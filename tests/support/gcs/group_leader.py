@@ -13,6 +13,7 @@ from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import GroupRecord, Result
+from property_tests.validators.gcs_state import violations
 
 G = ident("g")
 H = ident("h")
@@ -38,7 +39,7 @@ class Leader:
 
     def do(self, command: Any) -> Result:
         result = self.state.apply(b"", 0, command)
-        assert self.state.check() == []
+        assert violations(self.state) == []
         changes = self.state.take_changes()
         self.actors.on_changes(changes)
         self.groups.on_changes(changes)

@@ -11,6 +11,7 @@ from ftray.gcs.state.effects import Effect, Submit
 from ftray.gcs.state.managers import JobManager
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Result
+from property_tests.validators.gcs_state import violations
 
 JOB = b"job1"
 DRIVER = b"D" * 16
@@ -41,7 +42,7 @@ class Leader:
 
     def do(self, command: Any) -> Result:
         result = self.state.apply(b"", 0, command)
-        assert self.state.check() == []
+        assert violations(self.state) == []
         changes = self.state.take_changes()
         self.actors.on_changes(changes)
         self.jobs.on_changes(changes)

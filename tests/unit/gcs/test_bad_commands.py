@@ -26,6 +26,7 @@ from ftray.gcs.state import state as state_module
 from ftray.gcs.state.commands import COMMAND_VERSION, encode_command
 from ftray.gcs.state.errors import CommandError
 from ftray.gcs.state.tables import Code
+from property_tests.validators.gcs_state import violations
 
 VERSION = bytes([COMMAND_VERSION])
 PUT = encode_command(put(b"k"))
@@ -85,7 +86,7 @@ def served(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     if request.param == "one head":
         with gcs_world(tmp_path, monkeypatch) as world:
             world.replica.value_bytes_max = 1000
-            world.still_right = lambda: world.replica.state.check() == []  # type: ignore[attr-defined]
+            world.still_right = lambda: violations(world.replica.state) == []  # type: ignore[attr-defined]
             yield world
         return
     heads = HeadsWorld(tmp_path, install_clock(monkeypatch))

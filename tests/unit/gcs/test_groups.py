@@ -25,6 +25,7 @@ from ftray.gcs.state.tables import (
     Strategy,
     Table,
 )
+from property_tests.validators.gcs_state import violations
 
 G = ident("g")
 H = ident("h")
@@ -435,7 +436,7 @@ def test_groups_are_in_snapshots(gcs: Groups) -> None:
     gcs.create(H)
     data = gcs.state.snapshot()
     again = GcsState.restore(data, CLUSTER)
-    assert again.snapshot() == data and again.check() == []
+    assert again.snapshot() == data and violations(again) == []
     assert again.store.placement_groups == gcs.state.store.placement_groups
     assert again.named_group("", "n") == gcs.group()
 
@@ -455,6 +456,6 @@ def test_broken_tables_are_noticed(gcs: Groups) -> None:
         groups.replace(group, state=GroupState.REMOVED),
     ):
         store.put(broken)
-        assert gcs.state.check(), broken
+        assert violations(gcs.state), broken
         store.roll_back()
-    assert gcs.state.check() == []
+    assert violations(gcs.state) == []

@@ -17,6 +17,7 @@ from ftray.gcs.state.namespaces import HANDLES, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
+from property_tests.validators.gcs_state import violations
 
 OTHER = b"job2"
 DRIVER2 = ident("driver2")
@@ -53,7 +54,7 @@ def test_a_key_goes_with_the_last_job_that_has_put_it() -> None:
     assert gcs.do(export(OTHER, b"ours")).value == 0
     gcs.do(c.FinishJob(JOB))
     assert kv_keys(gcs.state, "functions") == [b"ours"]
-    assert GcsState.restore(gcs.state.snapshot(), gcs.state.cluster_id).check() == []
+    assert violations(GcsState.restore(gcs.state.snapshot(), gcs.state.cluster_id)) == []
     gcs.do(c.WorkerDied(DRIVER2, N1, c.DeathCauseRecord(reason="killed")))
     assert list(gcs.state.store.kv) == [kv_key("ns", b"of nobody")]
 
@@ -109,7 +110,7 @@ def test_no_job_uses_a_deleted_key() -> None:
         gcs.do(export(JOB, key))
     assert gcs.do(c.KvDelete("functions", b"a")).value == 1
     assert gcs.do(c.KvDelete("functions", b"b", prefix=True)).value == 2
-    assert gcs.state.store.kv == {} and gcs.state.check() == []
+    assert gcs.state.store.kv == {} and violations(gcs.state) == []
 
 
 def test_parts_of_a_package_that_came_late_go_with_the_next_job() -> None:

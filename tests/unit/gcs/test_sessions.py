@@ -14,6 +14,7 @@ from ftray.gcs.state import sessions, snapshot, state, store
 from ftray.gcs.state.errors import ClusterMismatchError, SnapshotCorruptError, SnapshotVersionError
 from ftray.gcs.state.state import COMPACTED, GcsState
 from ftray.gcs.state.tables import Code, Table
+from property_tests.validators.gcs_state import violations
 
 # --- exactly once -----------------------------------------------------------------------------------------------------
 
@@ -77,7 +78,7 @@ def test_apply_never_raises_and_a_fault_leaves_no_trace(monkeypatch: pytest.Monk
     result = gcs.state.apply(b"", 0, c.MarkNodeDead(N1, 1, CAUSE))
     assert result.code is Code.INTERNAL and "a bug" in result.message
     monkeypatch.undo()
-    assert gcs.state.snapshot() == before and gcs.state.check() == []
+    assert gcs.state.snapshot() == before and violations(gcs.state) == []
     wrong: Any = [
         c.KvPut(["?"], b"k", b"v"),  # type: ignore[arg-type]
         c.RegisterActor(A, JOB, DRIVER, N1, "X", name=["?"]),  # type: ignore[arg-type]
@@ -172,7 +173,7 @@ def test_a_snapshot_gives_the_same_state_back() -> None:
     data = gcs.state.snapshot()
     again = GcsState.restore(data, CLUSTER)
     assert again.snapshot() == data
-    assert again.revision == gcs.state.revision and again.check() == []
+    assert again.revision == gcs.state.revision and violations(again) == []
     assert again.changes_since(again.revision - 1) is COMPACTED
     retry = c.KvPut("fn", b"k", b"other")
     assert again.apply(DRIVER, 1, retry) == gcs.state.apply(DRIVER, 1, retry)
@@ -210,7 +211,7 @@ VERSION_1 = (
 def test_a_snapshot_of_version_1_is_read() -> None:
     data = zlib.decompress(base64.b85decode(VERSION_1))
     old = GcsState.restore(data, b"C" * 16)
-    assert old.check() == []
+    assert violations(old) == []
     assert [(actor.class_name, actor.state.name) for actor in old.store.actors.values()] == [
         ("Counter", "ALIVE"),
         ("Gone", "DEAD"),

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from ftray.store.allocator import PAGE_BYTES, Allocator, AllocatorError
+from property_tests.validators.object_store import blocks, check_allocator
 
 P = PAGE_BYTES
 
@@ -29,8 +30,8 @@ def test_sizes_are_rounded_up_to_pages() -> None:
     assert taken(allocator, 7 * P) == 3 * P
     assert allocator.allocate(1) is None
     assert allocator.biggest_free_bytes == 0
-    assert sorted(allocator.blocks()) == [(0, P), (P, 2 * P), (3 * P, 7 * P)]
-    allocator.check()
+    assert sorted(blocks(allocator)) == [(0, P), (P, 2 * P), (3 * P, 7 * P)]
+    check_allocator(allocator)
 
 
 def test_the_smallest_block_that_fits_is_taken() -> None:
@@ -41,7 +42,7 @@ def test_the_smallest_block_that_fits_is_taken() -> None:
     assert taken(allocator, 2 * P) == small
     assert taken(allocator, 4 * P) == large
     assert allocator._mark == 13
-    allocator.check()
+    check_allocator(allocator)
 
 
 def test_of_equal_blocks_the_one_freed_last_is_taken() -> None:
@@ -74,7 +75,7 @@ def test_a_free_block_at_the_mark_is_extended() -> None:
     allocator.free(last)
     assert allocator.biggest_free_bytes == 99 * P
     assert taken(allocator, 99 * P) == last
-    allocator.check()
+    check_allocator(allocator)
 
 
 def test_neighbours_become_one_block() -> None:
@@ -82,7 +83,7 @@ def test_neighbours_become_one_block() -> None:
     offsets = [taken(allocator, 2 * P) for _ in range(4)]
     for index in (0, 2, 1, 3):
         allocator.free(offsets[index])
-        allocator.check()
+        check_allocator(allocator)
     assert allocator.used_bytes == 0
     assert taken(allocator, 8 * P) == 0
 
@@ -105,7 +106,7 @@ def test_offsets_that_were_not_given_out_are_refused(offset: int) -> None:
     with pytest.raises(AllocatorError):
         Allocator(P - 1)
     assert allocator.used_bytes == 2 * P
-    allocator.check()
+    check_allocator(allocator)
 
 
 def test_sizes_are_found_across_the_words_of_the_index() -> None:
@@ -122,7 +123,7 @@ def test_sizes_are_found_across_the_words_of_the_index() -> None:
         allocator.free(offsets[pages])
     assert taken(allocator, 16386 * P) == offsets[1 << 20]
     assert taken(allocator, 2 * P) == offsets[63]
-    allocator.check()
+    check_allocator(allocator)
 
 
 def test_the_work_does_not_grow_with_the_number_of_blocks() -> None:

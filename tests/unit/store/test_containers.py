@@ -14,6 +14,7 @@ from ftray.store.containers import Trim, container_bytes, parts_of, read_pinned,
 from ftray.store.records import UNSEALED, Created
 from ftray.store.spill_io import SpillDamagedError
 from ftray.store.table import ObjectTable
+from property_tests.validators.object_store import check_table
 
 SLICES = [b"first", b"", b"x" * 70_000, b"last"]
 
@@ -106,7 +107,7 @@ def test_trimming_in_a_crowded_arena_harms_no_slice(path):
             if rng.random() < 0.3:
                 table.free(name)
                 del stored[name]
-            table.check()
+            check_table(table)
             table.end_trim(job.number, trim.size, 0)
-            table.check()
+            check_table(table)
             assert {x.object_id: pickle.loads(arena[x.offset :][: x.size]) for x in table.rows()} == stored

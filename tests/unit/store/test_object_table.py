@@ -19,6 +19,7 @@ from ftray.store.records import (
     StoreStats,
 )
 from ftray.store.table import ObjectTable
+from property_tests.validators.object_store import check_table
 
 P = 4096
 A = b"a"
@@ -35,7 +36,7 @@ def sealed(table: ObjectTable, object_id: bytes, size: int = P, client: bytes = 
     assert isinstance(created, Created)
     table.seal(object_id, client)
     table.release(object_id, client)
-    table.check()
+    check_table(table)
     return created.offset
 
 
@@ -57,7 +58,7 @@ def test_an_object_is_created_sealed_pinned_released_and_freed() -> None:
     assert used(table) == 2 * P
     table.release(X, B)
     assert used(table) == 0
-    table.check()
+    check_table(table)
 
 
 def test_the_creator_holds_a_pin_until_it_releases_it() -> None:
@@ -81,7 +82,7 @@ def test_pins_are_counted() -> None:
     assert used(table) == P
     table.release(X, B)
     assert used(table) == 0
-    table.check()
+    check_table(table)
 
 
 def test_one_client_can_not_drop_the_pins_of_another() -> None:
@@ -94,7 +95,7 @@ def test_one_client_can_not_drop_the_pins_of_another() -> None:
         table.release(Y, B)
     table.free(X)
     assert used(table) == P
-    table.check()
+    check_table(table)
 
 
 def test_misuse_is_reported_and_changes_nothing() -> None:
@@ -114,7 +115,7 @@ def test_misuse_is_reported_and_changes_nothing() -> None:
     with pytest.raises(StoreError, match="by its owner"):
         table.free(X, b"somebody")
     table.free(Y)
-    table.check()
+    check_table(table)
     table.free(X, OWNER)
     table.free(X, OWNER)
 
@@ -133,11 +134,11 @@ def test_empty_objects_take_no_space() -> None:
     assert table.pin(X, B) == MemoryLocation(0, 0)
     table.release(X, A)
     table.free(X)
-    table.check()
+    check_table(table)
     table.release(X, B)
     assert table.stats().objects == 1
     sealed(table, Z, 0, primary=False)
-    table.check()
+    check_table(table)
 
 
 def test_a_full_store_reports_the_cause() -> None:
@@ -146,7 +147,7 @@ def test_a_full_store_reports_the_cause() -> None:
     assert table.create(Y, 2 * P, A, OWNER) == Full(2 * P, P, P, 0, 4 * P)
     assert table.create(Y, 5 * P, A, OWNER) == Full(5 * P, P, P, 0, 4 * P)
     assert table.create(Y, P, A, OWNER) == Created(3 * P)
-    table.check()
+    check_table(table)
 
 
 def test_cached_copies_go_least_recently_used_first() -> None:
@@ -160,7 +161,7 @@ def test_cached_copies_go_least_recently_used_first() -> None:
     assert Y not in table and Z not in table
     assert X in table
     assert table.pin(Y, B) is None
-    table.check()
+    check_table(table)
 
 
 def test_eviction_spares_pinned_and_primary_objects_and_takes_no_more_than_needed() -> None:
@@ -176,7 +177,7 @@ def test_eviction_spares_pinned_and_primary_objects_and_takes_no_more_than_neede
     assert table.create(b"1", 2 * P, A, OWNER) == Full(2 * P, 2 * P, P, 0, 4 * P)
     assert X not in table
     assert table.stats().evicted_total == 1
-    table.check()
+    check_table(table)
 
 
 def test_a_cached_copy_asked_for_as_primary_becomes_one() -> None:
@@ -187,7 +188,7 @@ def test_a_cached_copy_asked_for_as_primary_becomes_one() -> None:
     assert table.create(X, P, B, OWNER) == Exists(offset, P)
     assert table.stats().evictable_bytes == 0
     assert isinstance(table.create(Y, 2 * P, A, OWNER), Full)
-    table.check()
+    check_table(table)
 
 
 def test_an_aborted_creation_leaves_nothing() -> None:
@@ -198,7 +199,7 @@ def test_an_aborted_creation_leaves_nothing() -> None:
     assert table.pin(X, B) is None
     table.create(X, P, B, OWNER)
     table.seal(X, B)
-    table.check()
+    check_table(table)
 
 
 def test_creating_again_undoes_the_same_clients_attempt() -> None:
@@ -208,7 +209,7 @@ def test_creating_again_undoes_the_same_clients_attempt() -> None:
     assert used(table) == P
     table.seal(X, A)
     assert table.create(X, P, A, OWNER) == Exists(0, P)
-    table.check()
+    check_table(table)
 
 
 def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
@@ -219,10 +220,10 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     assert table.pin(X, b"c") is UNSEALED
     table.seal(X, B)
     assert table.pin(X, b"c") == MemoryLocation(P, P)
-    table.check()
+    check_table(table)
     table.release(X, A)
     assert used(table) == P
-    table.check()
+    check_table(table)
     # And the older attempt may be aborted or die as well.
     table.create(Y, P, A, OWNER)
     table.create(Y, P, B, OWNER)
@@ -230,7 +231,7 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.create(Y, P, A, OWNER)
     assert table.drop_client(B) == [Y]
     table.seal(Y, A)
-    table.check()
+    check_table(table)
 
 
 def test_freeing_only_the_primary_spares_a_cached_copy() -> None:
@@ -241,7 +242,7 @@ def test_freeing_only_the_primary_spares_a_cached_copy() -> None:
     sealed(table, X, primary=False)
     table.free(X, OWNER, only_primary=True)
     assert X in table
-    table.check()
+    check_table(table)
 
 
 def test_an_object_that_does_not_fit_is_written_to_a_file() -> None:
@@ -251,7 +252,7 @@ def test_an_object_that_does_not_fit_is_written_to_a_file() -> None:
     assert table.pin(X, B) is UNSEALED
     assert table.pin_file(X, B) is None
     assert table.begin_restore(X) is None
-    table.check()
+    check_table(table)
     table.seal(X, A, 77)
     assert table.pin(X, B) is ON_DISK
     assert table.pin_file(X, B) == FileLocation(created.number, 3 * P, 77)
@@ -260,7 +261,7 @@ def test_an_object_that_does_not_fit_is_written_to_a_file() -> None:
     assert table.take_unlinks() == []  # it is being read
     table.release(X, B)
     assert table.take_unlinks() == [created.number]
-    table.check()
+    check_table(table)
     assert table.stats()[:7] == ObjectTable(2 * P).stats()[:7]
 
 
@@ -273,7 +274,7 @@ def test_an_object_freed_while_it_is_written() -> None:
     assert used(table) == P
     table.release(X, A)
     assert used(table) == 0
-    table.check()
+    check_table(table)
 
 
 def test_bytes_of_a_freed_generation_stay_until_all_of_a_clients_pins_are_released() -> None:
@@ -288,11 +289,11 @@ def test_bytes_of_a_freed_generation_stay_until_all_of_a_clients_pins_are_releas
     # Which of the three goes is not known: all stay until all are released.
     for _ in range(2):
         table.release(X, B)
-    table.check()
+    check_table(table)
     assert used(table) == 2 * P
     table.release(X, B)
     assert used(table) == P
-    table.check()
+    check_table(table)
     table.free(X)
     assert used(table) == 0
 
@@ -311,14 +312,14 @@ def test_a_pin_on_an_old_generation_alone_is_released_by_itself() -> None:
     assert used(table) == P
     with pytest.raises(StoreError):
         table.release(X, B)
-    table.check()
+    check_table(table)
     # The creator of a third one, still writing, can release its old pin, and no more.
     table.free(X)
     table.create(X, P, A, OWNER)
     table.release(X, A)
     with pytest.raises(StoreError, match="seal or abort"):
         table.release(X, A)
-    table.check()
+    check_table(table)
 
 
 def test_a_dead_client_leaves_nothing_behind() -> None:
@@ -336,7 +337,7 @@ def test_a_dead_client_leaves_nothing_behind() -> None:
     assert used(table) == 2 * P
     table.release(X, B)
     assert used(table) == P
-    table.check()
+    check_table(table)
     # Another client creates it after all.
     table.create(Z, P, B, OWNER)
     table.seal(Z, B)

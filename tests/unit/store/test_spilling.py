@@ -25,6 +25,7 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
+from property_tests.validators.object_store import check_table
 
 P = 4096
 A = b"a"
@@ -49,14 +50,12 @@ class World:
         self.store.settle(self.now_ms)
         new = self.store.take_effects()
         self.seen += new
-        self.store.table.check()
+        check_table(self.store.table)
         return new
 
     def create(self, name: str, pages: int, client: bytes = A, waited_ms: float = 0.0) -> list[Any]:
         self.requests += 1
-        self.store.create(
-            (name, self.requests), name.encode(), pages * P, client, OWNER, self.now_ms, True, waited_ms
-        )
+        self.store.create((name, self.requests), name.encode(), pages * P, client, OWNER, self.now_ms, True, waited_ms)
         return self.settle()
 
     def fail_file(self, name: str, pages: int, asked_ms: float, client: bytes = A) -> list[Any]:

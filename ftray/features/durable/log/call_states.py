@@ -1,7 +1,7 @@
 """The states of a call in the durable actor that serves it, and the legal changes between them.
 
-Role: pure. `CallTable` is the only code that changes a state, and `call_audit.py` checks that each call is where its
-state says. docs/internals/durability.md says what a crash does to a call in each state.
+Role: pure. `CallTable` is the only code that changes a state, and a validator of the tests checks that each call is
+where its state says. docs/internals/durability.md says what a crash does to a call in each state.
 
 Use the module's constants, and compare with `is`: reading a member from the enum class costs 50 ns in Python 3.11.
 """

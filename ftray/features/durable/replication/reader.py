@@ -85,18 +85,6 @@ class StateReader(c.StateClient[Phase]):
         self._pause_ms = PAUSE_MS.first
         self._warn_ms = inf
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant is broken."""
-        phase = self.phase
-        source = self._source
-        if phase in (Phase.PAUSED, Phase.FETCHING):
-            assert source is not None and not source.closed and source in self._current()
-        elif phase is not Phase.ENDED:
-            assert source is None and not self.parts
-            assert (phase is Phase.ASKING) == any(not link.closed for link in self._links)
-        assert phase is not Phase.CHECKING_NODES or not self._current()
-        assert phase is Phase.ASKING or phase is Phase.ENDED or not self._awaits_others
-
     def start(self, now_ms: float) -> None:
         self._warn_ms = now_ms + c.WARNING_MS
         self.effects.append(c.ReadRecord())

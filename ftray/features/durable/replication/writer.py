@@ -95,19 +95,6 @@ class StateWriter(c.StateClient[Phase]):
         self._adviser = self._dial(local)
         """The link on which the local raylet names candidates."""
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant is broken."""
-        if self.phase is Phase.ENDED:
-            return
-        recorded = {*self._members, *self._proposed}
-        assert bool(self._proposed) == (self.phase in (Phase.RECORDING, Phase.CONFIRMING))
-        assert not any(link.closed for link in self._links.values())
-        assert {*self._writing} == {link for link in self._links.values() if link.serial}
-        assert all(link.copy_id for link in recorded)
-        assert all(self._done <= link.acked <= self._number for link in recorded)
-        assert not self._may_finish or (self._members and recorded <= {*self._writing})
-        assert self.phase is not Phase.STEADY or self._may_finish
-
     # --- commits -----------------------------------------------------------------------------------------------------
     # These two are the hot path: in a steady writer, a small commit makes no Python call from them.
 

@@ -23,6 +23,7 @@ from ftray.operations.admin import backup_file
 from ftray.operations.admin.backup import read_state
 from ftray.operations.admin.backup_file import Backup, read_backup, write_backup
 from ftray.operations.admin.restore_plan import plan_restore
+from property_tests.validators.gcs_state import violations
 
 JOB = b"job1"
 LATER_JOB = b"job2"
@@ -34,7 +35,7 @@ def apply(state, *commands):
     for command in commands:
         result = state.apply(b"", 0, command)
         assert result.ok, result
-    assert not state.check()
+    assert not violations(state)
     return state
 
 

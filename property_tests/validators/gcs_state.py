@@ -1,7 +1,4 @@
-"""Invariants of the GCS state after each command, for tests, the simulator and a replica's self-check.
-
-Role: pure, reads only. Each violation is a sentence that names the records.
-"""
+"""Invariants of the GCS state after each command. Each violation is a sentence that names the records."""
 
 from __future__ import annotations
 
@@ -9,13 +6,27 @@ from collections.abc import Iterator
 
 from ftray.gcs.state.groups import UNDECIDED, WAITING_GROUP, breaks_strategy
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING
-from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import ActorRecord, ActorState, BundleState, DeathKind, GroupRecord, GroupState, JobState
+from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.store import ENDED_MAX, Store
+from ftray.gcs.state.tables import (
+    ActorRecord,
+    ActorState,
+    BundleState,
+    DeathKind,
+    GroupRecord,
+    GroupState,
+    JobState,
+    Table,
+)
 
 
-def violations(store: Store) -> Iterator[str]:
-    """Yields every violated invariant."""
-    yield from store.index_faults()
+def violations(state: GcsState) -> list[str]:
+    """The invariants that do not hold. There should be none."""
+    return list(_violations(state.store))
+
+
+def _violations(store: Store) -> Iterator[str]:
+    yield from _index_faults(store)
     names: dict[tuple[str, str], bytes] = {}
     workers: dict[bytes, bytes] = {}
     for actor in store.actors.values():
@@ -174,3 +185,18 @@ def _dead(actor: ActorRecord, who: str) -> Iterator[str]:
         yield f"{who} died for no reason"
     if actor.creation:
         yield f"{who} still has its creation spec"
+
+
+def _index_faults(store: Store) -> Iterator[str]:
+    """Differences between the indices and the tables (there must be none)."""
+    fresh = Store()
+    for table in Table:
+        for record in store.rows(table).values():
+            fresh.load(record)
+    if fresh._index != store._index:
+        yield "the indices differ from the tables"
+    for table in ENDED_MAX:
+        if set(fresh.ended[table]) != set(store.ended[table]):
+            yield f"the list of ended {table} differs from the table"
+        if len(store.ended[table]) > ENDED_MAX[table]:
+            yield f"more ended {table} are kept than {ENDED_MAX[table]}"

@@ -1,6 +1,6 @@
 """Checks that each call of a durable actor is where its state says, and that none is about to take effect twice.
 
-Role: pure. The simulator and the property tests call it between two steps of the actor. It takes linear time.
+The simulator and the property tests call it between two steps of the actor. It takes linear time.
 """
 
 from __future__ import annotations

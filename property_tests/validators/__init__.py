@@ -1,0 +1,1 @@
+"""Validators of the runtime's states, which tests and searches call between two steps. They read private fields."""
