@@ -343,7 +343,6 @@ class Raylet:
         local.register(m.WorkerUnblocked, lambda client, message: leases.set_blocked(client, message))
         local.register(m.ReportUsage, self.process_queries.on_usage_report)
         local.register(m.WorkerOwnsState, leases.on_worker_owns)
-        local.register(m.NeedsFound, leases.devices.on_needs)
         local.register(m.WorkerOwnerOnly, leases.on_worker_keeps)
         local.register(m.WorkerIdle, leases.on_worker_free)
         local.register(LeaseSettled, self.fences.on_settled)
@@ -521,6 +520,7 @@ class Raylet:
         surveys = WaitSurveys(node_id, self.gcs, calls, notices)
         self.client_server.router.register(ExplainWaits, surveys.on_explain)
         self.client_server.router.register(CheckForDeadlock, surveys.on_check)
+        self.leases.devices.on_search_due.subscribe(surveys.find_needs)
         hints = SpillHints(node_id, clients, self.store, queries, calls, notices)
 
         def on_spilled(object_id: bytes, size_bytes: int) -> None:

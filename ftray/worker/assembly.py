@@ -81,7 +81,7 @@ def _report_facts(core: Core, query: ProcessFactsWanted) -> ProcessFacts:
     reporter = FactReporter(core.runtime, core.objects.watch, core.submitter, core.actors, core.groups)
     if (execution := core.execution) is not None:
         reporter.add_execution(execution.state, execution.events, execution.running_name())
-    return reporter.report(query.task_ids, query.samples)
+    return reporter.report(query)
 
 
 def introspector(core: Core) -> Introspector:

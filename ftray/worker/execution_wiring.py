@@ -28,7 +28,6 @@ from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
-from ftray.owner.shell.submission.awaited_work import AwaitedWork
 from ftray.owner.shell.submission.cancellation import TaskCanceller
 from ftray.owner.shell.submission.costs import OwnerCosts
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
@@ -51,7 +50,6 @@ from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.migration import Migration
-from ftray.worker.execution.needs_search import NeedsSearch
 from ftray.worker.execution.output_pauses import OutputPauses
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.printing import OutputCapture
@@ -231,8 +229,6 @@ class Execution:
             peers,
             scoreboard,
         )
-        awaited = AwaitedWork(runtime, gcs, submitter.dispatcher, actors, groups)
-        needs = NeedsSearch(runtime, raylet, peers, awaited, owned.unfinished)
         TurnKeeper(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
@@ -260,7 +256,6 @@ class Execution:
         router.register(messages.WorkerAssigned, setup.on_assigned)
         router.register(messages.ExitWorker, self.executor.on_exit_request)
         router.register(messages.LeaseOwnerDied, lambda message: cancels.on_owner_dead(message.owner))
-        router.register(messages.FindNeeds, needs.on_request)
         router.register(SettleLease, on_settle)
         router.register(messages.PrepareExit, on_prepare_exit)
         router.register_with_payload(messages.BecomeSuccessor, on_inherit)

@@ -78,21 +78,6 @@ class WorkerOwnerOnly(Message, tag=51):
     spare: bool = False
 
 
-class FindNeeds(Message, tag=260):
-    """To a worker that stays as an owner while other work waits for its accelerators. Reply: `NeedsFound`."""
-
-
-class NeedsFound(Message, tag=261):
-    """The work that has not started, among the sender's unfinished tasks and all that these wait for."""
-
-    name: str
-    """One of those tasks, for warnings."""
-    queued: list[dict[str, float]]
-    """The resources of tasks, bundles and actors without a node."""
-    starting: list[tuple[bytes, dict[str, float]]]
-    """The node and resources of each other actor. What its constructor waits for is unknown."""
-
-
 class LeaseOwnerDied(Message, tag=57):
     """To a leased worker: the lease owner is dead, so its tasks are useless. The worker answers `WorkerIdle` once it
     is idle, or asks to be killed.
@@ -276,8 +261,6 @@ LeaseMessage = (
     | PrepareExit
     | TransferOwnership
     | BecomeSuccessor
-    | FindNeeds
-    | NeedsFound
     | SuccessorReady
     | LeaseHeap
     | LibrariesImported

@@ -27,7 +27,6 @@ from ftray.base.wire.head_messages import GcsResult as GcsResult
 from ftray.base.wire.head_messages import GcsUnwatch as GcsUnwatch
 from ftray.base.wire.head_messages import GcsWatch as GcsWatch
 from ftray.base.wire.lease_messages import BecomeSuccessor as BecomeSuccessor
-from ftray.base.wire.lease_messages import FindNeeds as FindNeeds
 from ftray.base.wire.lease_messages import KillWorker as KillWorker
 from ftray.base.wire.lease_messages import LeaseDemand as LeaseDemand
 from ftray.base.wire.lease_messages import LeaseEnvironmentFailed as LeaseEnvironmentFailed
@@ -37,7 +36,6 @@ from ftray.base.wire.lease_messages import LeaseInfeasible as LeaseInfeasible
 from ftray.base.wire.lease_messages import LeaseMessage
 from ftray.base.wire.lease_messages import LeaseOwnerDied as LeaseOwnerDied
 from ftray.base.wire.lease_messages import LeaseReclaim as LeaseReclaim
-from ftray.base.wire.lease_messages import NeedsFound as NeedsFound
 from ftray.base.wire.lease_messages import PrepareExit as PrepareExit
 from ftray.base.wire.lease_messages import ReturnLeases as ReturnLeases
 from ftray.base.wire.lease_messages import SuccessorReady as SuccessorReady

@@ -1,7 +1,7 @@
 """The queries about waiting work, the facts that answer them, and the queries that lead to a driver's warnings.
 
 Role: pure data. Each fact comes from its authority: a task's state from its owner, a blocked thread from its process,
-and leases from their node. Every list of a process is bounded.
+and leases from their node. Every list of a process is bounded, except in a search for needs.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class WorkFacts(Struct, omit_defaults=True):
     name: str
     reason: str
     inputs: list[Work] = []
-    """The producers of the work's pending arguments."""
+    """The producers of the work's pending arguments. For a search for needs, the owner's tasks among them that lack
+    arguments are replaced by the producers of theirs."""
     behind: Work | None = None
     """An earlier call to the same actor that lacks arguments."""
     request: Request | None = None
@@ -106,6 +107,10 @@ class ProcessFacts(Struct):
     """One example of each kind of its unfinished work."""
     leased: list[tuple[bytes, str]] = []
     """The workers that the process has leased, each with the name of its first task."""
+    unfinished: list[Work] = []
+    """For a search for needs: a worker's oldest task, and the work that all its tasks and new actors wait for."""
+    pending: list[Work] = []
+    """For a search for needs: the producers of a worker's other pending objects, which its running code may poll."""
 
 
 class Holder(Struct, omit_defaults=True):
@@ -151,6 +156,8 @@ class FactsWanted(StructQuery[NodeFacts]):
     """All processes answer, and add their samples."""
     task_ids: list[bytes] = []
     """Further work for its owner to report, if `everyone` is set."""
+    for_needs: bool = False
+    """Whether the facts are for a search for needs. The processes then scan all their tasks."""
 
     @classmethod
     def answer_type(cls) -> type[NodeFacts]:
@@ -163,6 +170,7 @@ class ProcessFactsWanted(ProcessQuery[ProcessFacts]):
     what = "wait_facts"
     task_ids: list[bytes]
     samples: bool
+    for_needs: bool = False
 
     @classmethod
     def decode_answer(cls, payload: bytes) -> ProcessFacts:

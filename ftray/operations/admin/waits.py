@@ -99,13 +99,13 @@ class WaitReport:
         while True:
             for node_id, facts in answers.items():
                 survey.snapshot.add_facts(node_id, facts)
-            needs = survey.advance()
-            if needs is None or system.monotonic() > deadline_s:
+            missing = survey.advance()
+            if missing is None or system.monotonic() > deadline_s:
                 return survey
-            answers = self._ask(needs.nodes)
-            if needs.records and self._view.tables:
+            answers = self._ask(missing.nodes)
+            if missing.records and self._view.tables:
                 with suppress(FtrayError):
-                    names = list(dict.fromkeys(name for name, _ in needs.records))
+                    names = list(dict.fromkeys(name for name, _ in missing.records))
                     for table in self._connection.read_tables(names, NODE_TIMEOUT_S)[0].values():
                         survey.snapshot.add_records(table.values())
 

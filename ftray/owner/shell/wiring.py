@@ -28,7 +28,6 @@ from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.attempt_cancellation import AttemptCanceller
-from ftray.owner.shell.submission.awaited_work import AwaitedWork, WhatIsAwaited
 from ftray.owner.shell.submission.cancellation import TaskCanceller
 from ftray.owner.shell.submission.copied_results import CopiedResults
 from ftray.owner.shell.submission.costs import OwnerCosts
@@ -204,7 +203,6 @@ class Submission:
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, reasons, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
-        peers.serve(WhatIsAwaited, AwaitedWork(runtime, gcs, dispatcher, actors, groups).on_query)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
         self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper)
         escapes = Escapes(

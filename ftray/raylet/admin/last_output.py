@@ -51,4 +51,4 @@ class LastOutput:
             self._job_folders.find_written(driver.job_id, finish)
 
         workers = [each for each in self._reporters if each.job_id == driver.job_id]
-        self._queries.gather(workers, ReportAtExit, _decode_tasks, REPLY_MS, on_reported)
+        self._queries.request(workers, ReportAtExit, _decode_tasks, REPLY_MS, on_reported)

@@ -68,8 +68,8 @@ class NodeMetrics:
     def on_query(self, query: Query[GetMetrics]) -> None:
         sample = self._utilization.current()
         clients = [client for client in self._clients.by_id.values() if client.worker_id in self._reported.reporters]
-        reply = query.later(lambda: query.reply(self._describe(sample)))
-        self._queries.request(clients, FlushMetrics, REPLY_MS, reply)
+        reply = query.later(lambda replies: query.reply(self._describe(sample)))
+        self._queries.request(clients, FlushMetrics, bytes, REPLY_MS, reply)
 
     def _describe(self, sample: Sample) -> Metrics:
         series = self._reported.describe(self._reactor.now_ms())

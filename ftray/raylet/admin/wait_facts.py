@@ -28,6 +28,8 @@ from ftray.raylet.scheduling.bundles import BundleToken
 from ftray.raylet.scheduling.leases import LeaseRow
 
 REPLY_MS = 250.0
+NEEDS_REPLY_MS = 1_500.0
+"""Long enough to scan many tasks, and less than another node waits for this one."""
 
 
 class LocalFacts:
@@ -49,28 +51,20 @@ class LocalFacts:
 
     def gather(self, wanted: FactsWanted, done: Callable[[NodeFacts], None]) -> None:
         facts = NodeFacts(resources=self._resources() if wanted.resources else None)
-        clients = [
-            client
-            for client in self._clients.by_id.values()
-            if wanted.everyone or client.worker_id.hex() in wanted.processes
-        ]
-        replies: list[Reply[ProcessFacts]] = []
+        queries = {}
+        for client in self._clients.by_id.values():
+            if wanted.everyone or client.worker_id.hex() in wanted.processes:
+                task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
+                queries[client] = ProcessFactsWanted(task_ids, wanted.everyone and not task_ids, wanted.for_needs)
 
-        def on_replies(more: list[Reply[ProcessFacts]]) -> None:
-            replies.extend(more)
-            if len(replies) == len(clients):
-                for reply in sorted(replies, key=lambda each: each.pid):
-                    with suppress(ValueError):
-                        if (answer := reply.answer) is not None:
-                            facts.processes.append(answer)
-                done(facts)
+        def on_replies(replies: list[Reply[ProcessFacts]]) -> None:
+            for reply in sorted(replies, key=lambda each: each.pid):
+                with suppress(ValueError):
+                    if (answer := reply.answer) is not None:
+                        facts.processes.append(answer)
+            done(facts)
 
-        if not clients:
-            on_replies([])
-        for client in clients:
-            task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
-            query = ProcessFactsWanted(task_ids, samples=wanted.everyone and not task_ids)
-            self._queries.ask([client], query, REPLY_MS, on_replies)
+        self._queries.ask_each(queries, NEEDS_REPLY_MS if wanted.for_needs else REPLY_MS, on_replies)
 
     def _resources(self) -> ResourceFacts:
         scheduler = self._leases.scheduler

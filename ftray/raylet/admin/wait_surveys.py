@@ -1,6 +1,6 @@
-"""Explains the waits of this node's drivers and workers, and looks for deadlocks among them.
+"""Explains the waits of this node's drivers and workers, looks for deadlocks among them, and finds their needs.
 
-Role: shell around `waits/survey.py`, under the reactor's lock. It acts only when a process asks.
+Role: shell around `waits/survey.py`, under the reactor's lock. It acts only when a process or the scheduler asks.
 
 Rules: every survey ends in time, with what is known by then. An internal error ends the survey and not the node. The
 checks for deadlocks run one at a time, each for several workers.
@@ -8,18 +8,22 @@ checks for deadlocks run one at a time, each for several workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
+from typing import Any
 
+from ftray.base.wire.gather import Request, gather
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits, WaitsExplained
-from ftray.base.wire.wait_queries import NodeFacts, Notice, Process, Work
+from ftray.base.wire.wait_queries import Notice, Process, Work
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.tables import Record, Table
 from ftray.raylet.admin.driver_notices import DriverNotices
+from ftray.raylet.admin.gcs_tables import read_records
 from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.base.clients import Client
-from ftray.raylet.waits.survey import Survey
+from ftray.raylet.scheduling.needs import Need
+from ftray.raylet.waits.snapshot import Missing
+from ftray.raylet.waits.survey import NeedsSurvey, Survey
 
 SURVEY_MAX_MS = 20_000.0
 SUBJECTS_MAX = 16
@@ -29,69 +33,6 @@ CHECK_PAUSE_MS = 200.0
 CHECKED_AT_ONCE = 16
 WARNING_AGE_S = 2.0
 """Each wait of a deadlock has lasted this long before the warning. It is less than the time until a wait's check."""
-
-
-class _Run:
-    """Fetches what one survey needs, and then calls `done`."""
-
-    def __init__(
-        self, gcs: GcsClient, calls: NodeCalls, survey: Survey, timeout_ms: float, done: Callable[[], None]
-    ) -> None:
-        self._gcs = gcs
-        self._calls = calls
-        self._survey = survey
-        self._done = done
-        self._is_over = False
-        self._unanswered = 0
-        self._reads: list[int] = []
-        self._timer = gcs.reactor.call_later(timeout_ms, partial(self._advance, is_last=True))
-        self._advance()
-
-    def _advance(self, is_last: bool = False) -> None:
-        if self._is_over:
-            return
-        try:
-            needs = self._survey.advance()
-            if needs is not None and not is_last:
-                self._unanswered = len(needs.nodes) + len(needs.records)
-                for node_id, wanted in needs.nodes.items():
-                    self._calls.call(node_id, wanted, partial(self._on_facts, node_id))
-                for table, key in needs.records:
-                    self._read(table, key)
-                return
-        except Exception as error:
-            self._gcs.reactor.internal_error("the explanation of a wait", error, alone=True)
-        self._is_over = True
-        self._timer.cancel()
-        for handle in self._reads:
-            self._gcs.cancel_read(handle)
-        self._done()
-
-    def _read(self, table: Table, key: bytes) -> None:
-        def on_error(*error: object) -> None:
-            self._on_answer()
-
-        gcs = self._gcs
-        if not gcs.connected:
-            self._on_answer()
-        elif key:
-            self._reads.append(gcs.read(table, key, lambda record: self._on_records([record]), on_error=on_error))
-        else:
-            self._reads.append(gcs.read_all(table, lambda rows: self._on_records(rows.values()), on_error))
-
-    def _on_records(self, records: Iterable[Record | None]) -> None:
-        self._survey.snapshot.add_records(records)
-        self._on_answer()
-
-    def _on_facts(self, node_id: bytes, facts: NodeFacts | None) -> None:
-        if facts is not None:
-            self._survey.snapshot.add_facts(node_id, facts)
-        self._on_answer()
-
-    def _on_answer(self) -> None:
-        self._unanswered -= 1
-        if not self._unanswered:
-            self._gcs.reactor.call_later(0, self._advance)
 
 
 class WaitSurveys:
@@ -116,7 +57,19 @@ class WaitSurveys:
         if self._explaining > EXPLAINING_MAX:
             reply()
         else:
-            _Run(self._gcs, self._calls, survey, min(message.patience_ms, SURVEY_MAX_MS), reply)
+            self._run(survey, min(message.patience_ms, SURVEY_MAX_MS), reply)
+
+    def find_needs(self, worker_id: bytes, done: Callable[[Mapping[object, Need] | None, str], None]) -> None:
+        """Calls `done` with the needs of a worker's unfinished tasks, or None if it is silent, and the name of one."""
+        process = Process(self._node_id, worker_id)
+        survey = NeedsSurvey(process)
+
+        def report() -> None:
+            facts = survey.snapshot.processes.get(process)
+            oldest = survey.snapshot.work(facts.unfinished[0]) if facts and facts.unfinished else None
+            done(survey.needs if facts else None, oldest.name if oldest else "its work")
+
+        self._run(survey, SURVEY_MAX_MS, report)
 
     def on_check(self, client: Client, message: CheckForDeadlock) -> None:
         self._suspects[Process(self._node_id, client.worker_id)] = None
@@ -132,7 +85,7 @@ class WaitSurveys:
         for process in suspects:
             del self._suspects[process]
         survey = Survey((), suspects, WARNING_AGE_S)
-        _Run(self._gcs, self._calls, survey, SURVEY_MAX_MS, partial(self._on_checked, survey))
+        self._run(survey, SURVEY_MAX_MS, partial(self._on_checked, survey))
 
     def _on_checked(self, survey: Survey) -> None:
         for deadlock in survey.deadlocks:
@@ -142,3 +95,37 @@ class WaitSurveys:
                 self._notices.send(job_id, notice)
         self._is_checking = False
         self._check_soon()
+
+    def _run(self, survey: Survey | NeedsSurvey, timeout_ms: float, done: Callable[[], None]) -> None:
+        """Fetches what the survey is missing, round after round, and then calls `done`."""
+        reactor = self._gcs.reactor
+        deadline_ms = reactor.now_ms() + timeout_ms
+
+        def advance(answers: Mapping[object, Any]) -> None:
+            try:
+                for key, answer in answers.items():
+                    if not isinstance(key, bytes):
+                        survey.snapshot.add_records(answer)
+                    elif answer is not None:
+                        survey.snapshot.add_facts(key, answer)
+                missing = survey.advance()
+                if missing is not None and (left_ms := deadline_ms - reactor.now_ms()) > 0:
+                    # Answers may come at once. The timer keeps the rounds from nesting.
+                    gather(
+                        reactor, self._requests(missing), left_ms, lambda x: reactor.call_later(0, partial(advance, x))
+                    )
+                    return
+            except Exception as error:
+                reactor.internal_error("the explanation of a wait", error, alone=True)
+            done()
+
+        advance({})
+
+    def _requests(self, missing: Missing) -> dict[object, Request[Any]]:
+        """A request for each node, by its id, and for each key of the GCS."""
+        requests: dict[object, Request[Any]] = {
+            node_id: partial(self._calls.call, node_id, wanted) for node_id, wanted in missing.nodes.items()
+        }
+        if self._gcs.connected:
+            requests.update((key, partial(read_records, self._gcs, *key)) for key in missing.records)
+        return requests

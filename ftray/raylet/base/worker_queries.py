@@ -6,10 +6,11 @@ exited, or at the timeout; the result names those that did not reply.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from ftray.base.wire.gather import Cancel, gather
 from ftray.base.wire.messages import ClientQuery, ClientReply
 from ftray.base.wire.pending import MakeRequest, PendingRequests
 from ftray.base.wire.queries import ProcessQuery
@@ -57,18 +58,19 @@ class WorkerQueries:
         done: Callable[[list[Reply[A]]], object],
     ) -> None:
         """Sends each client a query, and calls `done` once with their replies, unordered."""
-        arguments = query.wire_arguments()
-        self.gather(
-            clients, lambda number: ClientQuery(number, query.what, arguments), query.decode_answer, timeout_ms, done
-        )
+        self.ask_each(dict.fromkeys(clients, query), timeout_ms, done)
+
+    def ask_each(
+        self, queries: Mapping[Client, ProcessQuery[A]], timeout_ms: float, done: Callable[[list[Reply[A]]], object]
+    ) -> None:
+        """Like `ask`, with a query of its own for each client."""
+        requests = {
+            client: (partial(ClientQuery, what=query.what, arguments=query.wire_arguments()), query.decode_answer)
+            for client, query in queries.items()
+        }
+        self._gather(requests, timeout_ms, done)
 
     def request(
-        self, clients: Collection[Client], make: MakeRequest, timeout_ms: float, done: Callable[[], object]
-    ) -> None:
-        """Sends each client a message that it acknowledges, and calls `done` when all have."""
-        self.gather(clients, make, bytes, timeout_ms, lambda replies: done())
-
-    def gather(
         self,
         clients: Collection[Client],
         make: MakeRequest,
@@ -76,26 +78,25 @@ class WorkerQueries:
         timeout_ms: float,
         done: Callable[[list[Reply[A]]], object],
     ) -> None:
-        """Sends each client any message that has a `ClientReply`."""
-        replies: list[Reply[A]] = []
+        """Like `ask`, for any message that has a `ClientReply`."""
+        self._gather(dict.fromkeys(clients, (make, decode)), timeout_ms, done)
 
-        def on_reply(client: Client, payload: bytes | None, error: str) -> None:
-            replies.append(Reply(client.worker_id, client.pid, client.driver, payload, error, decode))
-            if len(replies) == len(numbers):
-                timer.cancel()
-                done(replies)
+    def _gather(
+        self,
+        requests: Mapping[Client, tuple[MakeRequest, Callable[[bytes], A]]],
+        timeout_ms: float,
+        done: Callable[[list[Reply[A]]], object],
+    ) -> None:
+        def send(client: Client, on_answer: Callable[[tuple[bytes | None, str]], None]) -> Cancel:
+            number = self._pending.add(client, lambda payload, error: on_answer((payload, error)))
+            client.link.send(requests[client][0](number))
+            return partial(self._pending.cancel, number)
 
-        def on_timeout() -> None:
-            for client, number in numbers.items():
-                self._pending.answer(client, number, None, BUSY)
+        def finish(answers: dict[Client, tuple[bytes | None, str]]) -> None:
+            answers |= {client: (None, BUSY) for client in requests if client not in answers}
+            done([Reply(x.worker_id, x.pid, x.driver, *answer, requests[x][1]) for x, answer in answers.items()])
 
-        if not clients:
-            done(replies)
-            return
-        numbers = {client: self._pending.add(client, partial(on_reply, client)) for client in clients}
-        timer = self._reactor.call_later(timeout_ms, on_timeout)
-        for client, number in numbers.items():
-            client.link.send(make(number))
+        gather(self._reactor, {client: partial(send, client) for client in requests}, timeout_ms, finish)
 
     def _on_reply(self, client: Client, message: ClientReply, payload: bytes) -> None:
         self._pending.answer(client, message.request, None if message.error else payload, message.error)

@@ -4,7 +4,7 @@ Role: shell around `scheduling/device_holders.py`, under the reactor's lock. Eve
 worker is told of its devices, so it does not matter how the previous lease has ended. A worker has ended when it is
 reaped and its process group is empty.
 
-A worker cannot end before the tasks that it has submitted. While leases wait for it, it is asked again and again what
+A worker cannot end before the tasks that it has submitted. While leases wait for it, a survey repeatedly finds what
 these tasks need. The leases lend their CPUs, and share the device if that is not enough (`scheduling/needs.py`).
 The tasks may also wait for the leases through a file or a queue, so the device is shared after a stall too.
 """
@@ -12,19 +12,20 @@ The tasks may also wait for the leases through a file or a queue, so the device 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
+from functools import partial
 
 import msgspec
 
 from ftray.base import system
 from ftray.base.holds import Stall, StallTimeout
-from ftray.base.wire.messages import DEVICES_WANTED, ExitWorker, FindNeeds, NeedsFound
+from ftray.base.wire.messages import DEVICES_WANTED, ExitWorker
 from ftray.base.wire.reactor import Reactor
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.scheduling.device_holders import DeviceHolders, Holder, Stage
 from ftray.raylet.scheduling.leases import DemandRow, LeaseRow, LeaseScheduler
-from ftray.raylet.scheduling.needs import Supply, blocked_resource, names_in
+from ftray.raylet.scheduling.needs import Need, Supply, blocked_resource, names_in
 from ftray.raylet.scheduling.resources import GPU
 from ftray.raylet.workers.pool import State, WorkerPool
 from ftray.raylet.workers.processes import Process, Processes
@@ -84,6 +85,8 @@ class DeviceHandover:
         self._warned_ms: dict[tuple[bytes, str], float] = {}
         self.on_warning: Event[[bytes, list[str]]] = Event()
         """The id of a job, and lines for its driver."""
+        self.on_search_due: Event[[bytes, Callable[[Mapping[object, Need] | None, str], None]]] = Event()
+        """The id of a worker, and a function that takes its needs and the name of one of its tasks."""
         self._search_later = Debounced(reactor, self._search)
         self._poll_groups = Debounced(reactor, self._release_ended)
         scheduler.occupied_gpus = self._occupied_gpus
@@ -188,15 +191,17 @@ class DeviceHandover:
             for holder in waiter.holders:
                 if not holder.is_searching and self._stays_as_owner(holder):
                     holder.is_searching = True
-                    self._clients.send(holder.worker_id, FindNeeds())
+                    self.on_search_due.emit(holder.worker_id, partial(self._on_needs, holder))
         waited_ms = self._reactor.now_ms() - max(x.since_ms for x in self._waiting.values())
         self._search_later.schedule(min(SEARCH_MS + waited_ms * SEARCH_SHARE, SEARCH_MAX_MS))
 
-    def on_needs(self, client: Client, needs: NeedsFound) -> None:
-        holder = self._holders.by_pid.get(client.pid)
-        if holder is None:
-            return
+    def _on_needs(self, holder: Holder, found: Mapping[object, Need] | None, name: str) -> None:
+        """A need counts only if two searches in a row have found it, since all work is queued for a moment."""
         holder.is_searching = False
+        if found is None:
+            return
+        needs = [need for key, need in found.items() if key in holder.need_keys]
+        holder.need_keys = set(found)
         waiters = [x for key, x in self._waiting.items() if holder in x.holders and self._scheduler.runs([key])]
         if not waiters:
             return
@@ -214,9 +219,9 @@ class DeviceHandover:
                 waiter.shares_with.append(holder)
             self._retry()
         elif waited_ms >= WARN_AFTER_MS:
-            self._warn(holder, WAITING, seconds=waited_ms / 1000, name=needs.name or "the creation of an actor")
+            self._warn(holder, WAITING, seconds=waited_ms / 1000, name=name)
 
-    def _dependency(self, holder: Holder, needs: NeedsFound) -> str:
+    def _dependency(self, holder: Holder, needs: list[Need]) -> str:
         """Why the holder's tasks depend on the waiting leases, or ''."""
         scheduler = self._scheduler
         kinds = {kind for kind, _ in holder.parts}
@@ -224,10 +229,10 @@ class DeviceHandover:
         supply = Supply(kinds, reserved, scheduler.available, scheduler.runs_tasks)
         # An actor that has a node may itself have taken the resources that look short.
         queued_here = [x.resources for x in scheduler.demands() if x.token is not None]
-        actors = [x for _, x in needs.starting if x in queued_here or names_in(x) & kinds]
-        if name := blocked_resource([*needs.queued, *actors], supply):
+        wanted = [x for x, node_id in needs if not node_id or x in queued_here or names_in(x) & kinds]
+        if name := blocked_resource(wanted, supply):
             return f"wait for the resource {name}"
-        if any(self._may_await_devices(node_id, kinds) for node_id in dict(needs.starting)):
+        if any(self._may_await_devices(node_id, kinds) for _, node_id in needs if node_id):
             return "wait for an actor whose constructor may need them"
         return ""
 

@@ -48,7 +48,9 @@ class Holder(msgspec.Struct, eq=False):
     stage: Stage = Stage.SERVING
     since_ms: float = 0.0
     is_searching: bool = False
-    """Whether the process has yet to say what its unfinished tasks need."""
+    """Whether a search for the needs of the process's unfinished tasks is under way."""
+    need_keys: set[object] = set()
+    """The needs that the last search has found."""
 
 
 class DeviceHolders:

@@ -1,7 +1,7 @@
 """Decides whether a process that still has a device depends on the leases that wait for that device.
 
 Role: pure. The process cannot end before the tasks that it has submitted. Its *needs* are what these tasks lack, and
-the work that they wait for in turn (`owner/shell/submission/awaited_work.py`). Work that runs has no needs, however
+the work that they wait for in turn (`raylet/waits/graph.py`). Work that runs has no needs, however
 long it takes.
 
 Rule: in doubt there is a dependency, because a missed one is a deadlock. So a need for any device of the same kind
@@ -16,6 +16,14 @@ from typing import NamedTuple
 from ftray.base.ids import plain_resource
 
 CPU = "CPU"
+
+
+class Need(NamedTuple):
+    """What a task, actor or bundle that has not started asks for."""
+
+    resources: Mapping[str, float]
+    constructor_node: bytes = b""
+    """For an actor: the node on which its constructor may be running. What that waits for is unknown."""
 
 
 class Supply(NamedTuple):

@@ -1,6 +1,7 @@
 """The wait-for graph: what must happen before a task, a thread, an actor or a placement group can go on.
 
 Role: pure. Whatever is unknown counts as able to go on, so a missing fact can hide a deadlock but never invent one.
+A `NeedsGraph` follows the same events for the scheduler.
 
 Rules
 - A wait with a timeout ends. So may an `await`, because its event loop can cancel it.
@@ -20,6 +21,7 @@ from msgspec import Struct
 from ftray.base.ids import group_among
 from ftray.base.wire.wait_queries import Holder, Process, ProcessFacts, Request, ResourceFacts, WaitFacts, Work
 from ftray.gcs.state.tables import ActorState
+from ftray.raylet.scheduling.needs import Need
 from ftray.raylet.waits import requests
 from ftray.raylet.waits.cycles import Rule, impossible_events
 from ftray.raylet.waits.snapshot import Snapshot
@@ -190,13 +192,16 @@ class WaitGraph:
     def _actor(self, event: ActorStarts) -> Rule[Event]:
         actor = self.snapshot.actor(event.actor_id)
         if actor is None:
-            return POSSIBLE if event.creator is None else all_of([Work(event.actor_id, event.creator)])
+            return self._creation(event)
         if actor.state in (ActorState.ALIVE, ActorState.DEAD):
             return POSSIBLE
         lease = requests.lease_of_actor(self.snapshot, actor)
         if lease is None:
             return all_of([requests.actor_request(actor)])
         return all_of([Process(actor.node_id, lease.worker_id)]) if lease.is_blocked else POSSIBLE
+
+    def _creation(self, event: ActorStarts) -> Rule[Event]:
+        return POSSIBLE if event.creator is None else all_of([Work(event.actor_id, event.creator)])
 
     def _request(self, request: Request) -> Rule[Event]:
         snapshot = self.snapshot
@@ -243,6 +248,38 @@ class WaitGraph:
         node = self.snapshot.resources(node_id)
         assert node is not None, "events name only the nodes that have answered"
         return node
+
+
+class NeedsGraph(WaitGraph):
+    """Collects the `needs` of the work that has not started, among all that a process's unfinished tasks wait for.
+
+    Running code counts as waiting for every pending object that its process has, since it may poll for them.
+    """
+
+    def __init__(self, snapshot: Snapshot, root: Process, events_max: int) -> None:
+        self._root = root
+        self.needs: dict[object, Need] = {}
+        """The keys are the same in later graphs, for as long as the same work waits."""
+        super().__init__(snapshot, [root], 0.0, events_max)
+
+    def _rule(self, event: Event) -> Rule[Event]:
+        match event:
+            case Process() if process := self.snapshot.process(event):
+                return all_of(process.unfinished + ([] if event == self._root else process.pending))
+            case Work() if (work := self.snapshot.work(event)) and work.worker:
+                return all_of([work.worker])
+            case Work() if (work := self.snapshot.work(event)) and work.request:
+                self.needs[event] = Need(dict(work.request.resources))
+            case Request():
+                self.needs[event.requester, event.resources] = Need(dict(event.resources))
+            case ActorStarts() if actor := self.snapshot.actor(event.actor_id):
+                if actor.state not in (ActorState.ALIVE, ActorState.DEAD):
+                    node_id = actor.node_id if actor.state is ActorState.PLACING else b""
+                    self.needs[event] = Need(actor.resources, node_id)
+                    return self._creation(event)
+            case _:
+                return super()._rule(event)
+        return POSSIBLE
 
 
 def _blocked_workers(node: ResourceFacts, holder: Holder) -> list[bytes]:

@@ -1,8 +1,8 @@
 """The facts that have been gathered so far, and those that were looked for in vain.
 
-Role: pure. A lookup of an unknown fact returns None and notes a need. The shell fetches the needs, and the computation
-runs again. So only the processes and nodes on the path of a wait are asked, however large the cluster is. Each fact is
-asked for once, and a process or node that has not answered is not asked again.
+Role: pure. A lookup of an unknown fact returns None and notes it as missing. The shell fetches those, and the
+computation runs again. So only the processes and nodes on the path of a wait are asked, however large the cluster is.
+Each fact is asked for once, and a process or node that has not answered is not asked again.
 """
 
 from __future__ import annotations
@@ -17,31 +17,32 @@ from ftray.gcs.state.tables import ActorRecord, GroupRecord, NodeRecord, NodeSta
 NODES_AT_ONCE = 64
 
 
-class Needs(Struct):
+class Missing(Struct):
     nodes: dict[bytes, FactsWanted] = {}
     records: list[tuple[Table, bytes]] = []
     """Keys in the GCS. An empty key stands for the whole table."""
 
 
 class Snapshot:
-    def __init__(self) -> None:
+    def __init__(self, for_needs: bool = False) -> None:
+        self._for_needs = for_needs
         self.processes: dict[Process, ProcessFacts] = {}
         self._work: dict[Work, WorkFacts] = {}
         self._resources: dict[bytes, ResourceFacts] = {}
         self._actors: dict[bytes, ActorRecord] = {}
         self._groups: dict[bytes, GroupRecord] = {}
         self._nodes: dict[bytes, NodeRecord] = {}
-        self._needs = Needs()
+        self._missing = Missing()
         self._asked: set[Work | bytes | tuple[Table, bytes]] = set()
         self._silent: set[Process | bytes] = set()
 
-    def take_needs(self) -> Needs | None:
-        needs = self._needs
-        self._needs = Needs()
-        for node_id, wanted in needs.nodes.items():
+    def take_missing(self) -> Missing | None:
+        missing = self._missing
+        self._missing = Missing()
+        for node_id, wanted in missing.nodes.items():
             self._silent.add(node_id)
             self._silent.update(Process(node_id, bytes.fromhex(each)) for each in wanted.processes)
-        return needs if needs.nodes or needs.records else None
+        return missing if missing.nodes or missing.records else None
 
     def add_facts(self, node_id: bytes, facts: NodeFacts) -> None:
         self._silent.discard(node_id)
@@ -102,9 +103,9 @@ class Snapshot:
         return list(self._nodes.values())
 
     def _ask_node(self, node_id: bytes) -> FactsWanted | None:
-        nodes = self._needs.nodes
+        nodes = self._missing.nodes
         if node_id not in nodes and node_id not in self._silent and len(nodes) < NODES_AT_ONCE:
-            nodes[node_id] = FactsWanted()
+            nodes[node_id] = FactsWanted(for_needs=self._for_needs)
         return nodes.get(node_id)
 
     def _ask_process(self, process: Process) -> list[bytes] | None:
@@ -115,4 +116,4 @@ class Snapshot:
     def _ask_gcs(self, table: Table, key: bytes) -> None:
         if (table, key) not in self._asked:
             self._asked.add((table, key))
-            self._needs.records.append((table, key))
+            self._missing.records.append((table, key))

@@ -1,4 +1,4 @@
-"""Gathers facts in rounds until some waits are explained, and confirms the deadlocks among them.
+"""Gathers facts in rounds, to explain waits and confirm deadlocks, or to find the needs of a process.
 
 Role: pure. The shell calls `advance`, adds what it has fetched to `snapshot`, and repeats this until nothing is needed.
 It may stop earlier: `explanations` and `deadlocks` are valid after each round.
@@ -12,13 +12,16 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Sequence
 
+from ftray.base.wire.wait_queries import Process
+from ftray.raylet.scheduling.needs import Need
 from ftray.raylet.waits.explanations import Deadlock, Explainer
-from ftray.raylet.waits.graph import Event, WaitGraph
-from ftray.raylet.waits.snapshot import Needs, Snapshot
+from ftray.raylet.waits.graph import Event, NeedsGraph, WaitGraph
+from ftray.raylet.waits.snapshot import Missing, Snapshot
 
 ROUNDS_MAX = 200
 EVENTS_MAX = 2_000
 """Bounds the time for which one round occupies a raylet."""
+NEEDS_EVENTS_MAX = 20_000
 AGE_MIN_S = 0.2
 
 
@@ -58,21 +61,35 @@ class Survey:
         self._stuck_before: Collection[Event] = ()
         self._rounds = 0
 
-    def advance(self) -> Needs | None:
+    def advance(self) -> Missing | None:
         """Returns what to fetch next, or None when the survey is over."""
         while self._phase is not Phase.DONE and self._rounds < ROUNDS_MAX:
             self._rounds += 1
             graph = WaitGraph(self.snapshot, [*self._subjects, *self._suspects], self._age_min_s, self._events_max)
             explainer = Explainer(graph, self._stuck_before)
             explanations = [explainer.explain(subject) for subject in self._subjects]
-            needs = self.snapshot.take_needs()
-            if self._phase is Phase.GATHERING or needs is None:
+            missing = self.snapshot.take_missing()
+            if self._phase is Phase.GATHERING or missing is None:
                 self.explanations = explanations
                 self.deadlocks = explainer.deadlocks
-            if needs is not None:
-                return needs
+            if missing is not None:
+                return missing
             self._phase = NEXT_PHASE[self._phase, bool(graph.stuck)]
             self._stuck_before = graph.stuck
             self._suspects = [each for each in self._suspects if each in graph.stuck]
             self.snapshot = Snapshot()
         return None
+
+
+class NeedsSurvey:
+    """Finds what the unfinished tasks of `process` lack, for a node on which other work waits for its accelerators."""
+
+    def __init__(self, process: Process) -> None:
+        self.snapshot = Snapshot(for_needs=True)
+        self.needs: dict[object, Need] = {}
+        self._process = process
+
+    def advance(self) -> Missing | None:
+        """Returns what to fetch next, or None when the survey is over."""
+        self.needs = NeedsGraph(self.snapshot, self._process, NEEDS_EVENTS_MAX).needs
+        return self.snapshot.take_missing()

@@ -1,6 +1,7 @@
 """Reports what this process waits for, what it runs, and the state of the work that it owns (`wait_queries.py`).
 
-Role: shell, under the runtime's lock. It never scans all tasks, so an owner of millions answers quickly.
+Role: shell, under the runtime's lock. Only a search for needs makes it scan all tasks, so an owner of millions
+explains a wait quickly.
 """
 
 from __future__ import annotations
@@ -10,9 +11,18 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from ftray.base import system
-from ftray.base.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, return_id
+from ftray.base.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, TASK_ID_BYTES, return_id
 from ftray.base.wire.text import visible
-from ftray.base.wire.wait_queries import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
+from ftray.base.wire.wait_queries import (
+    Process,
+    ProcessFacts,
+    ProcessFactsWanted,
+    Request,
+    SlotFacts,
+    WaitFacts,
+    Work,
+    WorkFacts,
+)
 from ftray.owner.shell.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.state import Runtime
@@ -21,7 +31,7 @@ from ftray.owner.shell.submission.placement_groups import GroupWatcher
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.shell.submission.wait_reasons import GROUP_READY, WaitReasons, awaits_group
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.states import QUEUED, RACING, SENT, WAITING
+from ftray.owner.tasks.states import QUEUED, RACING, SENT, THROTTLED, WAITING
 
 if TYPE_CHECKING:
     from ftray.worker.actor_host.modes import BaseMode
@@ -52,6 +62,7 @@ class FactReporter:
         self._facts = ProcessFacts(runtime.worker_id, system.getpid(), runtime.is_driver)
         self._group_of_thread: dict[int, str] = {}
         self._has_time_limit = False
+        self._for_needs = False
 
     def add_execution(self, state: WorkerState, events: TaskEvents, running_name: str | None) -> None:
         """Adds what only a worker has."""
@@ -83,20 +94,24 @@ class FactReporter:
             for _, message, _ in list(mode.queued.values())[:LISTED_MAX]:
                 slots[mode.group(message)].calls.append(message.task_id)
 
-    def report(self, task_ids: list[bytes], with_samples: bool) -> ProcessFacts:
+    def report(self, query: ProcessFactsWanted) -> ProcessFacts:
         facts = self._facts
+        self._for_needs = query.for_needs
+        if query.for_needs and not facts.is_driver:
+            self._add_unfinished()
         facts.waits = self._blocked_threads() + self._awaiting_coroutines()
-        if with_samples:
+        if query.samples:
             awaited = [work for wait in facts.waits for work in wait.awaited[:OBJECTS_SHOWN]]
             facts.samples = awaited[:SAMPLES_MAX] + self._samples()
         for lease in islice(self._submitter.dispatcher.leases.values(), LISTED_MAX):
             if lease.inflight:
                 facts.leased.append((lease.worker_id, _name(next(iter(lease.inflight.values())).function.name)))
-        found = {task_id: self._work(task_id) for task_id in task_ids}
+        found = {task_id: self._work(task_id) for task_id in query.task_ids}
         likely = [each for work in found.values() if work is not None for each in work.inputs] + facts.samples
+        likely += facts.unfinished
         likely += [work for wait in facts.waits if wait.group is not None for work in wait.awaited]
         likely.reverse()
-        while likely and len(found) < len(task_ids) + EXTRA_WORK_MAX:
+        while likely and len(found) < len(query.task_ids) + EXTRA_WORK_MAX:
             work = likely.pop()
             if work.owner == self._own and work.task_id not in found:
                 found[work.task_id] = reported = self._work(work.task_id)
@@ -104,6 +119,39 @@ class FactReporter:
                     likely.extend(reversed(reported.inputs))
         facts.work = [each for each in found.values() if each is not None]
         return facts
+
+    def _add_unfinished(self) -> None:
+        tasks = self._submitter.table.by_id
+        own = [Work(task_id, self._own) for task_id in (*islice(tasks, 1), *sorted(self._actors.creation.waiting))]
+        self._facts.unfinished = own + self._first_causes(tasks)
+        self._facts.pending = self._first_causes(x for x in self._runtime.entries if x[:TASK_ID_BYTES] not in tasks)
+
+    def _first_causes(self, ids: Iterable[bytes]) -> list[Work]:
+        """Follows objects or tasks through this owner's tasks that lack arguments, and returns the work at the ends.
+
+        One task stands for all that are in the same queue, or at the same worker or actor.
+        """
+        tasks = self._submitter.table.by_id
+        is_pending = self._runtime.states.is_pending
+        workers = {x: lease.worker_id for lease in self._submitter.dispatcher.leases.values() for x in lease.inflight}
+        kinds: dict[object, Work] = {}
+        stack = list(ids)
+        seen = set(stack)
+        while stack:
+            each = stack.pop()
+            task = tasks.get(each[:TASK_ID_BYTES])
+            if task is None:
+                if is_pending(each):
+                    kinds[each] = self._producer(each)
+            elif task.state is WAITING:
+                stack += [x for _, x in task.deps if x not in seen]
+                seen.update(x for _, x in task.deps)
+            else:
+                kinds[task.state, task.cls, task.actor, workers.get(task.task_id)] = Work(task.task_id, self._own)
+        return list(kinds.values())
+
+    def _inputs(self, object_ids: Iterable[bytes]) -> list[Work]:
+        return self._first_causes(object_ids) if self._for_needs else self._producers(object_ids)
 
     def _blocked_threads(self) -> list[WaitFacts]:
         now_s = system.monotonic()
@@ -161,8 +209,10 @@ class FactReporter:
     def _work(self, task_id: bytes) -> WorkFacts | None:
         if (task := self._submitter.table.by_id.get(task_id)) is not None:
             return self._task(task)
-        if task_id in self._actors.creation.waiting and (calls := self._actors.calls.get(task_id)) is not None:
-            inputs = self._producers(self._actors.creation.waiting[task_id])
+        # A constructor that has started may wait for the references inside its arguments.
+        arguments = self._actors.creation.holds if self._for_needs else self._actors.creation.waiting
+        if task_id in arguments and (calls := self._actors.calls.get(task_id)) is not None and not calls.live:
+            inputs = self._inputs(arguments[task_id])
             return WorkFacts(task_id, _name(f"{calls.name}.__init__"), "waits for its arguments", inputs)
         if group_id := self._groups.group_of(task_id[:PREFIX_BYTES] + GROUP_READY_SUFFIX):
             return WorkFacts(task_id, GROUP_READY, awaits_group(group_id), group_id=group_id)
@@ -172,10 +222,10 @@ class FactReporter:
         runtime = self._runtime
         facts = WorkFacts(task.task_id, _name(self._reasons.name_of(task)), visible(self._reasons.of_task(task)))
         if task.state is WAITING:
-            facts.inputs = self._producers(object_id for _, object_id in task.deps)
+            facts.inputs = self._inputs(object_id for _, object_id in task.deps)
         elif task.actor is not None:
             self._add_actor(task, facts)
-        elif task.state is QUEUED:
+        elif task.state is QUEUED or (task.state is THROTTLED and self._for_needs):
             cls = task.cls
             resources = tuple(cls.resources.items())
             facts.request = Request(

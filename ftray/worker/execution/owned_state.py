@@ -168,10 +168,6 @@ class OwnedState:
                 pending.append(object_id)
         return pending
 
-    def unfinished(self) -> list[bytes]:
-        """The ids of the submitted tasks, and of the actors that wait here for their arguments."""
-        return [*self._submitter.table.by_id, *sorted(self._actors.creation.waiting)]
-
     def leaves_pins(self) -> bool:
         """Whether a successor must keep the objects that were pickled out of band."""
         return self.are_devices_wanted and self._runtime.table.has_unknown_holders

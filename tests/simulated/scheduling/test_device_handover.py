@@ -16,6 +16,7 @@ from ftray.base import system
 from ftray.raylet.scheduling.device_holders import STAGE_MS
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from ftray.worker.diagnostics.wait_facts import OBJECTS_MAX
 
 pytestmark = pytest.mark.heavy
 
@@ -127,6 +128,8 @@ def test_an_idle_worker_is_reused_and_is_killed_if_it_does_not_give_way(cluster,
     assert totals(tmp_path) == [1, 1, 1]
 
 
+CHAIN_TASKS = 300
+"""More than an owner reports at once."""
 LONG_S = 1.5 * STAGE_MS / 1000
 
 
@@ -221,6 +224,11 @@ def test_a_device_is_shared_if_its_holder_cannot_end_otherwise(cluster, place):
         shared.call.remote(int, box[0])
         return get(shared.call.remote(int))
 
+    def chain(ref):
+        for _ in range(CHAIN_TASKS):
+            ref = task.remote(int, ref)
+        return ref
+
     submissions = {
         "child": lambda box: on_gpu.remote(int),
         "grandchild": lambda box: task.remote(need_gpu),
@@ -232,6 +240,9 @@ def test_a_device_is_shared_if_its_holder_cannot_end_otherwise(cluster, place):
         "nested argument": lambda box: task.remote(lambda box: get(box[0]), box),
         "constructor's argument": lambda box: helper.remote(get, box).call.remote(int),
         "earlier call": lambda box: task.remote(behind_another_call, box),
+        "chain of another owner": lambda box: task.remote(
+            int, get(shared.call.remote(lambda x: [chain(x[0])], box))[0]
+        ),
         "other resource": lambda box: call.options(resources={"licence": 1}).remote(bool, task.remote(nap)),
     }
 
@@ -255,3 +266,21 @@ def test_a_child_that_waits_for_the_next_task_through_a_file_does_not_hang_the_p
     unfinished = get(task.remote(lambda: follower.remote()))
     get(task.remote((tmp_path / "go").touch))
     assert get(unfinished) == "done"
+
+
+@simulated(nodes=0)
+def test_a_task_that_needs_the_device_is_found_among_many_arguments_that_do_not(cluster):
+    cluster.add_node(2, num_gpus=1)
+    on_gpu = call.options(num_gpus=1)
+    other = on_gpu.remote(bool, call.remote(time.sleep, 0.5))
+    helper = Helper.remote()
+    slow = [helper.call.remote(time.sleep, 0.2) for _ in range(OBJECTS_MAX)]
+    last = call.remote(lambda *values: None, *slow, other)
+
+    def hold(box):
+        time.sleep(1)  # Meanwhile the other task queues for the GPU.
+        return call.remote(bool, box[0])
+
+    unfinished = get(on_gpu.remote(hold, [last]))
+    assert ftray.wait([other], timeout=10)[0] and not ftray.wait([unfinished], timeout=0)[0]
+    assert not get(unfinished)
