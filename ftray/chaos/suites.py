@@ -29,7 +29,7 @@ def with_program(suite: Suite, workload: WorkloadSpec) -> Suite:
 
 
 def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:
-    """The suite for a program without a suite file. Its faults are aimed (`scripts/aiming.py`). Nodes and heads are
+    """The suite for a program without a suite file. Its faults are aimed (`aiming.py`). Nodes and heads are
     killed only in a cluster that the harness has `started`, because nothing else would restart them. Raises
     ImpossibleError."""
     victims = "workers and actors, nodes and the leader" if started else "workers and actors"

@@ -21,9 +21,9 @@ import click
 import msgspec
 
 from ftray.base.wire.text import plain
+from ftray.chaos import aiming
 from ftray.chaos.report import files as report_files
 from ftray.raylet.session.machine import usable_cpus
-from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Program, SimulationError
 from ftray.sim.user.search import Search
@@ -58,7 +58,7 @@ def run_program(
     if only is not None and not single:
         raise click.UsageError("--only selects among the faults of one seed: add --seed")
     try:
-        kinds = plans.kinds_of(faults)
+        kinds = aiming.kinds_of(faults)
         program = _describe(words, module, as_ray, options)
         if report is not None:
             report_files.check_writable(report)

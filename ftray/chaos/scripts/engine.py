@@ -25,17 +25,17 @@ from typing import Any
 import msgspec
 
 from ftray.base.wire.node_queries import GetPending, GetStacks
-from ftray.chaos import compared_files, final_checks, judging, nemeses, task_marks
+from ftray.chaos import aiming, compared_files, final_checks, judging, nemeses, task_marks
+from ftray.chaos.aiming import Aim, Moment, Site
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.engine import STEP_S, Engine, InvalidRunError
-from ftray.chaos.faults import REAL, FaultKind
+from ftray.chaos.faults import FaultKind
 from ftray.chaos.injector import EXITED, Injection, NoVictimError, Victim
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis, Fault
-from ftray.chaos.scripts import aiming, hangs
-from ftray.chaos.scripts.aiming import Aim, Moment, Site
+from ftray.chaos.scripts import hangs
 from ftray.chaos.scripts.driver import Round, ScriptDriver
 from ftray.chaos.scripts.launcher import Launch, NodeWish
-from ftray.chaos.scripts.triggers import HOOK, Call, Trigger, Watch
+from ftray.chaos.scripts.triggers import HOOK, Call, Watch
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.verdicts.diagnosis import Hit, listed
@@ -52,9 +52,9 @@ REPEATS_MAX = 5
 DIFFERENCES_MIN = 3
 """How many runs under faults must differ. A program whose output is only usually the same would otherwise fail by
 chance."""
-SLOWED_S = 1.2
+SLOWED_MS = 1_200.0
 """The delay of a slowed run, which is divided among its sites. It changes even a timing in whole seconds."""
-SLOWED_S_MIN = 0.3
+SLOWED_MS_MIN = 300.0
 """The shortest delay of one site."""
 SLOWED_SITES_MAX = 8
 """The most sites that are delayed in one run."""
@@ -65,8 +65,6 @@ LOOK_MS = 250.0
 EXIT_S = 2.0
 REPLIED_MS = 20.0
 """The time that a reply gets to leave its worker."""
-COMMITTED_MS = 50.0
-"""The time that a driver gets to store the results of earlier calls before it is killed."""
 SPARED_IN_EXISTING_CLUSTER = (
     "the death of nodes, heads and actors that the program did not create, which --against spares"
 )
@@ -167,17 +165,18 @@ class ScriptEngine(Engine):
     def _run_once(
         self,
         context: FaultContext,
-        triggers: Sequence[Trigger] = (),
+        aims: Sequence[Aim] = (),
         meanwhile: Callable[[], None] = lambda: None,
-        will_restart: bool = False,
     ) -> Round:
         driver = self._scripts[0]
-        self._watch = Watch(self._root, triggers)
+        kinds = {aim.kind for aim in aims}
+        nodes = [node.name for node in context.cluster.nodes[1:]] if FaultKind.KILL_NODE in kinds else None
+        self._watch = Watch(self._root, aims, nodes)
         self._snapshot.restore()
         others = (self._root, context.folder, sysconfig.get_path("purelib"), os.path.expanduser("~/.cache"))
         files = compared_files.Written(os.getcwd(), others)
         workload = self.suite.workload
-        self._start(driver, will_restart)
+        self._start(driver, will_restart=FaultKind.KILL_DRIVER in kinds)
         done = self._with_facts(self._await(context, driver, meanwhile))
         written = files.read(done.observation.facts, workload.compare, workload.ignore, self._aliases())
         if not self._reads_written:
@@ -234,11 +233,11 @@ class ScriptEngine(Engine):
         """When a run counts as hung. A suite's faults, such as a vanished machine, can take long to be noticed."""
         return self._converge_s + HANG_FACTOR * longest_s
 
-    def _learn(self, context: FaultContext, triggers: Sequence[Trigger] = ()) -> Observation:
-        """Makes an undisturbed run, slowed by the triggers."""
-        done = self._run_once(context, triggers)
-        self._judge.learn(msgspec.structs.replace(done.observation, slowed=bool(triggers)))
-        if not triggers and self._campaign is None:
+    def _learn(self, context: FaultContext, pauses: Sequence[Aim] = ()) -> Observation:
+        """Makes an undisturbed run, slowed by the pauses."""
+        done = self._run_once(context, pauses)
+        self._judge.learn(msgspec.structs.replace(done.observation, slowed=bool(pauses)))
+        if not pauses and self._campaign is None:
             self._rounds.append(done)
         return done.observation
 
@@ -250,8 +249,8 @@ class ScriptEngine(Engine):
                 break
             if number == REFERENCES - 1 and self._sites:
                 sites = sorted(self._sites, key=lambda site: -site.calls)[:SLOWED_SITES_MAX]
-                delay_s = max(SLOWED_S_MIN, SLOWED_S / len(sites))
-                self._learn(context, [Trigger(site.name, 1, delay_s=delay_s) for site in sites])
+                pause_ms = max(SLOWED_MS_MIN, SLOWED_MS / len(sites))
+                self._learn(context, [_pause(site.name, 1, pause_ms) for site in sites])
                 continue
             if failure := failure_of(self._learn(context)):
                 again = ["Its first run succeeded: each run must be able to start from what the last one left."]
@@ -293,7 +292,7 @@ class ScriptEngine(Engine):
             and (call.pid in fault.pids or call.node in nodes)
         }
         calls = sorted(last.values(), key=lambda call: (not call.triggered, -call.at_ms))
-        halfway = bool(calls) and calls[0].event != "end"
+        halfway = bool(calls) and calls[0].event != "ran"
         return Hit(text, tuple(dict.fromkeys(call.callee for call in calls)), bool(nodes), halfway)
 
     def _take(self, driver: ScriptDriver, done: Round, text: str = "") -> None:
@@ -325,15 +324,15 @@ class ScriptEngine(Engine):
                 self._take(driver, self._with_facts(driver.finished.pop()))
         if not any(driver.problem for driver in self._scripts):
             self._take(self._scripts[0], self._run_once(context))
-            self._confirm(context, [Trigger(site.name, 1, delay_s=SLOWED_S) for site in self._sites[:1]], REPEATS_MAX)
+            self._confirm(context, [_pause(site.name, 1) for site in self._sites[:1]], REPEATS_MAX)
 
-    def _confirm(self, context: FaultContext, triggers: Sequence[Trigger], plain: int) -> bool:
-        """Whether a failure stands after a run slowed by the triggers, and plain ones."""
-        for each in (triggers, *[()] * plain):
+    def _confirm(self, context: FaultContext, pauses: Sequence[Aim], plain: int) -> bool:
+        """Whether a failure stands after a run slowed by the pauses, and plain ones."""
+        for each in (pauses, *[()] * plain):
             found = next(self._judge.failures(), None)
             if found is None or failure_of(found[0].observation, under_faults=True):
                 return found is not None
-            if each is triggers:
+            if each is pauses:
                 self._note(f"{found[0].label} differs: checking whether that happens without faults too")
             self._learn(context, each)
         return any(self._judge.failures())
@@ -434,8 +433,8 @@ class AimedEngine(ScriptEngine):
         begin_ms = clock_ms()
         self._campaign = campaign = Campaign(context, [], self._zero_ms, begin_ms, self._notify)
         self.run.faults = campaign.faults
-        aims = aiming.aims(self._sites, self._rng, machines=not self._against)
-        required = aiming.required_aims(self._sites, resumable=bool(self._judge.facts.of("resumable")))
+        aims = aiming.ranked(self._sites, self._rng, machines=not self._against)
+        required = aiming.required(self._sites, resumable=bool(self._judge.facts.of("resumable")))
         runs_min = self._runs_min + len(required)
         for number, aim in enumerate(itertools.chain(itertools.islice(aims, 1), required, aims), 1):
             self._try(context, aim, begin_ms)
@@ -448,15 +447,9 @@ class AimedEngine(ScriptEngine):
     def _try(self, context: FaultContext, aim: Aim, begin_ms: float) -> None:
         """Makes a run with one fault. The fault phase began at `begin_ms`."""
         assert self._campaign is not None
-        trigger = Trigger(aim.site.name, aim.call, hold=aim.moment != "after" and aim.target != "leader")
-        if aim.moment == "between":
-            trigger = msgspec.structs.replace(trigger, before=aim.site.last_call)
-        if aim.target == "node":
-            trigger = msgspec.structs.replace(trigger, nodes=[node.name for node in context.cluster.nodes[1:]])
-        fault = self._campaign.add(REAL[f"kill {aim.target}"], clock_ms() - begin_ms)
-        fault.why_not = f"call {aim.call} of {aim.site.name} was not reached"
-        fire = functools.partial(self._fire, context, aim, fault)
-        done = self._run_once(context, [trigger], fire, will_restart=aim.target == "driver")
+        fault = self._campaign.add(aim.kind, clock_ms() - begin_ms)
+        fault.why_not = f"call {aim.call} of {aim.name} was not reached"
+        done = self._run_once(context, [aim], functools.partial(self._fire, aim, fault))
         self._take(self._scripts[0], done, fault.victim)
         self._settle(context)
         if fault.at_ms is not None:
@@ -465,7 +458,7 @@ class AimedEngine(ScriptEngine):
     def _recurs(self, context: FaultContext, aim: Aim, begin_ms: float) -> bool:
         """Whether the latest run has shown a failure that is not chance."""
         judge = self._judge
-        if not self._confirm(context, [Trigger(aim.site.name, aim.call, delay_s=SLOWED_S)], 0):
+        if not self._confirm(context, [_pause(aim.name, aim.call)], 0):
             return False
         for repeat in range(REPEATS_MAX + 1):
             found = [trial for trial, _ in judge.differences()]
@@ -482,28 +475,31 @@ class AimedEngine(ScriptEngine):
         judge.doubted.update(trial.label for trial in found)
         return False
 
-    def _fire(self, context: FaultContext, aim: Aim, fault: Fault) -> None:
+    def _fire(self, aim: Aim, fault: Fault) -> None:
         """Injects the fault if its moment has come."""
         if not self._watch.triggered or not self._scripts[0].in_program:
             return
         call = self._watch.triggered[-1]
-        moment: Moment = "middle" if call.event == "start" else "after" if aim.moment == "after" else call.event
-        wait_ms = {"middle": aim.after_ms if aim.moment == "middle" else math.inf, "after": REPLIED_MS}
-        if aim.target == "driver":
-            wait_ms["end"] = COMMITTED_MS
+        moment: Moment = "during" if call.event == "start" else "replied" if aim.moment == "replied" else call.event
+        restarts = aim.kind == FaultKind.KILL_DRIVER
+        wait_ms = {
+            "during": aim.delay_ms if aim.moment == "during" else math.inf,
+            "ran": aim.delay_ms if restarts else 0.0,
+            "replied": REPLIED_MS,
+        }
         if fault.at_ms is None and clock_ms() >= call.at_ms + wait_ms.get(moment, 0):
             assert self._campaign is not None
-            if aim.target == "driver":
+            if restarts:
                 self._campaign.inject(fault.number, lambda context, kind: self._restart_driver(aim))
                 return
             self._campaign.inject(fault.number, functools.partial(_kill, aim=aim, call=call, moment=moment))
-            if fault.at_ms is None and moment != "middle":
+            if fault.at_ms is None and moment != "during":
                 self._watch.release()
                 self._watch.triggered.clear()
 
     def _restart_driver(self, aim: Aim) -> Injection:
         driver = self._scripts[0]
-        made = Injection(aim.described(aim.moment), [driver.process.pid], clock_ms())
+        made = Injection(_described(aim, aim.moment), [driver.process.pid], clock_ms())
         driver.restart(self._watch.sessions())
         self._watch.release()  # The held call may be that of a detached actor, which lives on.
         return made
@@ -537,17 +533,36 @@ class AimedEngine(ScriptEngine):
         return judging.recoveries(self.suite, self.run) if timed else None
 
 
+def _pause(name: str, call: int, duration_ms: float = SLOWED_MS) -> Aim:
+    return Aim(FaultKind.FREEZE_WORKER, name, call, duration_ms=duration_ms)
+
+
+def _described(aim: Aim, moment: Moment) -> str:
+    """Describes a fault. `moment` is when it hit: a call may end sooner than expected."""
+    call = f"call {aim.call} of {aim.name}"
+    when = {
+        "during": f"while {call} ran",
+        "between": f"while {call} ran and before it called {aim.before}",
+        "ran": f"after {call} had run and before it replied",
+        "replied": f"just after {call}",
+    }
+    if aim.kind == FaultKind.KILL_DRIVER:
+        return f"the driver was killed {when[moment]}, and started again"
+    victim = {"worker": "a worker", "actor": "an actor", "node": "a node", "leader": "the leading head"}
+    return f"{victim[aim.kind.target]} was killed {when[moment]}"
+
+
 def _kill(context: FaultContext, kind: FaultKind, aim: Aim, call: Call, moment: Moment) -> Injection:
     node = next((node for node in context.cluster.list_all_nodes() if node.name == call.node), None)
-    if aim.target == "leader":
+    if kind.target == "leader":
         made = nemeses.inject(context, kind)
     elif node is None:
         raise NoVictimError(EXITED)
-    elif aim.target == "node":
+    elif kind.target == "node":
         made = nemeses.kill_node(context, Victim(node, workers=[call.pid]))
     else:
         made = nemeses.kill_worker(context, node, {"pid": call.pid, "actor_id": call.actor_id})
-    made.victim = aim.described(moment)
-    if (look := made.recovered) is not None and aim.target in ("worker", "node"):
+    made.victim = _described(aim, moment)
+    if (look := made.recovered) is not None and kind.target in ("worker", "node"):
         made.recovered = lambda: (found := look()) and (found[0], "the interrupted task restarted")
     return made

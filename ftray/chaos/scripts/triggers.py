@@ -30,11 +30,12 @@ from typing import Any, Literal
 import msgspec
 
 from ftray.base.wire.messages import ActorCreation, PushTask
+from ftray.chaos.aiming import Aim, Site
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.evidence.recorder import Recorder
 from ftray.chaos.evidence.repeats import RepeatRecorder, is_replayed
+from ftray.chaos.faults import FaultKind
 from ftray.chaos.harness_errors import guarded
-from ftray.chaos.scripts.aiming import Site
 from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
@@ -56,25 +57,10 @@ POLL_S = 0.01
 _DIGESTS = msgspec.json.Decoder(Repeatable)
 
 
-class Trigger(msgspec.Struct, frozen=True):
-    """Fires once: at the first attempt of this call of a site, or of a later one."""
-
-    site: str
-    call: int
-    hold: bool = False
-    """Whether the call waits to be killed before it replies."""
-    delay_s: float = 0.0
-    """How long the call sleeps before it replies, instead of waiting to be killed."""
-    nodes: list[str] | None = None
-    """The nodes on which the trigger applies; None means all."""
-    before: str = ""
-    """A method at which the call waits instead, if it calls that method after another call of an actor."""
-
-
 class Call(msgspec.Struct, frozen=True):
     """A line of the log."""
 
-    event: Literal["start", "between", "end"]
+    event: Literal["start", "between", "ran"]
     site: str
     callee: Callee
     pid: int
@@ -106,12 +92,12 @@ class _Worker:
         self.task = ""
         """The function that has started last."""
         self._unwatched = False
-        triggers = msgspec.json.decode((self._folder / "triggers").read_bytes(), type=list[Trigger])
-        self._triggers = dict(enumerate(triggers))
+        aims, nodes = msgspec.json.decode((self._folder / "aims").read_bytes(), type=tuple[list[Aim], list[str] | None])
+        self._aims = dict(enumerate(aims if nodes is None or node in nodes else ()))
         self._functions: dict[bytes, Callee] = {}
         self._counters: dict[str, FileIO] = {}
         self._logged: Counter[tuple[str, int]] = Counter()
-        self._running: dict[bytes, tuple[Call, Trigger | None]] = {}
+        self._running: dict[bytes, tuple[Call, Aim | None]] = {}
         self._called: dict[bytes, str] = {}
         """The `last_call` of the running calls that have called an actor."""
 
@@ -131,13 +117,13 @@ class _Worker:
 
     def start(self, message: Push, site: str, callee: Callee, actor_id: str) -> None:
         if (earlier := self._running.get(message.task_id)) is not None and earlier[0].attempt == message.attempt:
-            return  # it has waited, and keeps its number and its trigger
+            return  # it has waited, and keeps its number and its aim
         if site not in self._counters:
             self._counters[site] = FileIO(_counter_of(self._folder, site), "a")
         self._counters[site].write(b".")
-        trigger = self._claim(site) if self._triggers and not message.attempt else None
+        aim = self._claim(site) if self._aims and not message.attempt else None
         self._logged[site, message.attempt] += 1
-        if trigger is not None or self._logged[site, message.attempt] <= LOGGED_MAX:
+        if aim is not None or self._logged[site, message.attempt] <= LOGGED_MAX:
             call = Call(
                 "start",
                 site,
@@ -147,19 +133,19 @@ class _Worker:
                 actor_id,
                 message.attempt,
                 clock_ms(),
-                triggered=trigger is not None,
+                triggered=aim is not None,
             )
-            self._running[message.task_id] = call, trigger
+            self._running[message.task_id] = call, aim
             _append(self._folder / "log", call)
 
-    def _claim(self, site: str) -> Trigger | None:
-        for index, trigger in list(self._triggers.items()):
-            here = trigger.site == site and (trigger.nodes is None or self._node in trigger.nodes)
-            if here and self._counters[site].tell() >= trigger.call:
-                self._triggers.pop(index, None)
+    def _claim(self, site: str) -> Aim | None:
+        """Each aim fires once: at the first attempt of its call, or of a later one."""
+        for index, aim in list(self._aims.items()):
+            if aim.name == site and self._counters[site].tell() >= aim.call:
+                self._aims.pop(index, None)
                 with suppress(FileExistsError):
                     (self._folder / f"claimed-{index}").touch(exist_ok=False)
-                    return trigger
+                    return aim
         return None
 
     def is_triggered(self, task_id: bytes) -> bool:
@@ -167,23 +153,22 @@ class _Worker:
 
     def calls_actor(self, task_id: bytes, method: str) -> None:
         if task_id in self._running:
-            call, trigger = self._running[task_id]
+            call, aim = self._running[task_id]
             self._called[task_id] = method if task_id in self._called else ""
-            if trigger is not None and trigger.before == method == self._called[task_id]:
-                self._reach(call, trigger, "between")
+            if aim is not None and aim.before == method == self._called[task_id]:
+                self._reach(call, aim, "between")
 
     def end(self, message: Push) -> None:
         if message.task_id in self._running:
-            self._reach(*self._running.pop(message.task_id), "end", self._called.pop(message.task_id, ""))
+            self._reach(*self._running.pop(message.task_id), "ran", self._called.pop(message.task_id, ""))
 
-    def _reach(self, call: Call, trigger: Trigger | None, event: str, last_call: str = "") -> None:
+    def _reach(self, call: Call, aim: Aim | None, event: str, last_call: str = "") -> None:
         now_ms = clock_ms()
         changes = {"event": event, "at_ms": now_ms, "took_ms": now_ms - call.at_ms, "last_call": last_call}
         _append(self._folder / "log", msgspec.structs.replace(call, **changes))
-        if trigger is not None:
-            time.sleep(trigger.delay_s)
-            deadline = time.monotonic() + HOLD_S
-            while trigger.hold and time.monotonic() < deadline and (self._folder / HOLDING).exists():
+        if aim is not None and aim.interrupts and aim.kind != FaultKind.KILL_HEAD:
+            deadline = time.monotonic() + (aim.duration_ms / 1000 or HOLD_S)
+            while time.monotonic() < deadline and (self._folder / HOLDING).exists():
                 time.sleep(POLL_S)
 
     def close(self) -> None:
@@ -282,12 +267,14 @@ def install(text: str) -> None:
 
 
 class Watch:
-    """The harness's side, for the run that starts next. `root` is the directory that `install` was given."""
+    """The harness's side, for the run that starts next. `root` is the directory that `install` was given. The `aims`
+    fire only on these `nodes`, unless that is None. A call waits for its fault before it replies; if the aim has a
+    duration, it only pauses for so long."""
 
-    def __init__(self, root: str, triggers: Sequence[Trigger] = ()) -> None:
+    def __init__(self, root: str, aims: Sequence[Aim] = (), nodes: list[str] | None = None) -> None:
         self._folder = Path(root, f"{CURRENT}-{os.urandom(6).hex()}")
         self._folder.mkdir()
-        (self._folder / "triggers").write_bytes(msgspec.json.encode(triggers))
+        (self._folder / "aims").write_bytes(msgspec.json.encode((aims, nodes)))
         (self._folder / HOLDING).touch()
         (self._folder / "link").symlink_to(self._folder)
         (self._folder / "link").replace(Path(root, CURRENT))
@@ -342,7 +329,7 @@ class Watch:
                 name,
                 min(limits.get(name, [calls[0].callee]), key=lambda each: (each.retries < 0, each.retries)),
                 _counter_of(self._folder, name).stat().st_size,
-                statistics.median([call.took_ms for call in calls if call.event == "end"] or [0.0]),
+                statistics.median([call.took_ms for call in calls if call.event == "ran"] or [0.0]),
                 max(call.attempt for call in calls),
                 statistics.mode([call.last_call for call in calls if call.last_call] or [""]),
             )

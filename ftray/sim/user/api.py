@@ -18,11 +18,11 @@ from types import CodeType
 from typing import Any
 
 from ftray.base.serialization.codec import dump_inband
+from ftray.chaos import aiming
 from ftray.chaos.evidence.own_code import is_users_module
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.report import files as report_files
 from ftray.raylet.session.machine import usable_cpus
-from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import CPU_LIMIT_S, Program, SimulationError
 from ftray.sim.user.search import Search
@@ -83,7 +83,7 @@ def run(
     """
     __tracebackhide__ = True
     chosen = _seeds(seed, seeds)
-    kinds = plans.kinds_of(faults)
+    kinds = aiming.kinds_of(faults)
     if only is not None and seed is None:
         raise ValueError("`only` selects among the faults of one seed: pass `seed` too")
     if nodes is not None and not (isinstance(nodes, int) and 1 <= nodes <= NODES_MAX):

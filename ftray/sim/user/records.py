@@ -6,19 +6,14 @@ Role: plain data, which is pickled.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
 
-from ftray.chaos.faults import FaultKind
+from ftray.chaos.aiming import Aim, Site
 from ftray.chaos.verdicts.diagnosis import Hit
 from ftray.chaos.verdicts.observation import Observation
 
 CPU_LIMIT_S = 30.0
 ALIAS = "ftray.compat.install"
 """Among libraries: `ray` means ftray."""
-
-Moment = Literal["start", "write", "yield", "during", "ran", "replied"]
-"""A call is about to run; it makes its `step`th change to files; it has yielded `step` items; it has run for
-`delay_ms`; it has run and not replied; it replied `delay_ms` ago."""
 
 
 class SimulationError(Exception):
@@ -52,47 +47,13 @@ class Program:
     """Whether the function checks its own results."""
 
 
-@dataclass(frozen=True)
-class Trigger:
-    """A fault that is aimed at the `call`th call of a function or method, counted from 0 in the order of their
-    starts."""
-
-    kind: FaultKind
-    name: str
-    call: int
-    moment: Moment
-    step: int = 0
-    delay_ms: float = 0.0
-    duration_ms: float = 0.0
-    again: bool = False
-    """Whether the fault waits for the second run of that call."""
-    number: int = 0
-    """The fault's place in the seed's plan, from 1."""
-
-    @property
-    def victim(self) -> str:
-        """The function or method that the fault interrupts, or else the driver."""
-        return "the driver" if self.kind == FaultKind.KILL_DRIVER else self.name
-
-
-@dataclass
-class Usage:
-    """How a run used one function or method. The last three are maximums over its calls."""
-
-    actor: bool = False
-    calls: int = 0
-    writes: int = 0
-    yields: int = 0
-    duration_ms: float = 0.0
-
-
 @dataclass(frozen=True, kw_only=True)
 class Order:
     """Everything that decides a run."""
 
     program: Program
     seed: int
-    faults: tuple[Trigger, ...] = ()
+    faults: tuple[Aim, ...] = ()
     spot: bool = False
     """The nodes are labelled as spot machines."""
     libraries: tuple[str, ...] = ()
@@ -122,13 +83,13 @@ class Outcome:
     """Why the run could not be simulated."""
     excuse: str = ""
     """The retry limit that a fault has used up after all. A failure of this run proves nothing."""
-    fired: list[Trigger] = field(default_factory=list)
+    fired: list[Aim] = field(default_factory=list)
     hits: list[Hit] = field(default_factory=list)
     """One for each of `fired`."""
     story: list[str] = field(default_factory=list)
     spared: list[str] = field(default_factory=list)
     """What a fault has left alone, and why."""
-    usage: dict[str, Usage] = field(default_factory=dict)
+    sites: dict[str, Site] = field(default_factory=dict)
     out_of_time: bool = False
     """Whether the run was stopped by its CPU limit, at a point that depends on the machine."""
     libraries: tuple[str, ...] = ()

@@ -22,15 +22,16 @@ from typing import TypeVar
 
 import msgspec
 
+from ftray.chaos import aiming
+from ftray.chaos.aiming import Aim
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.verdicts.diagnosis import Finding
 from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.exceptions import CheckpointError
 from ftray.raylet.session import checkpoint_copies
-from ftray.sim.user import plans
 from ftray.sim.user.interpreters import Interpreters
-from ftray.sim.user.records import Order, Outcome, Program, SimulationError, Trigger
+from ftray.sim.user.records import Order, Outcome, Program, SimulationError
 
 T = TypeVar("T")
 
@@ -130,7 +131,7 @@ class Search:
             raise KeyboardInterrupt
         return Attempt(order, outcome, interpreter)
 
-    def _attempt(self, seed: int, faults: tuple[Trigger, ...] = (), twice: bool = False) -> Attempt:
+    def _attempt(self, seed: int, faults: tuple[Aim, ...] = (), twice: bool = False) -> Attempt:
         attempt = _accepted(self._run(replace(self._base, seed=seed, faults=faults)))
         return self._repeat(attempt) if twice else attempt
 
@@ -196,7 +197,7 @@ class Search:
         self._learn(self._repeat(self.first))
         self._plain_runs = 1
         self._learn_plain_runs(PLAIN_RUNS)
-        self._learn_delays((seed, plans.as_delays(self.plan(seed), ms)) for seed, ms in enumerate(DELAYS_MS * 2))
+        self._learn_delays((seed, _as_pauses(self.plan(seed), ms)) for seed, ms in enumerate(DELAYS_MS * 2))
 
     def _learn_plain_runs(self, count: int) -> None:
         seeds = range(self._plain_runs, count)
@@ -209,16 +210,16 @@ class Search:
             raise UndisturbedRunError(Failure(self._repeat(attempt), finding))
         self.judge.learn(attempt.outcome.observation)
 
-    def _learn_delays(self, runs: Iterable[tuple[int, tuple[Trigger, ...]]]) -> None:
+    def _learn_delays(self, runs: Iterable[tuple[int, tuple[Aim, ...]]]) -> None:
         for attempt in self._in_order(lambda run=run: self._attempt(*run) for run in runs):  # type: ignore[misc]
             self.judge.learn(msgspec.structs.replace(attempt.outcome.observation, slowed=True))
 
     # --- under faults -------------------------------------------------------------------------------------------------
 
-    def plan(self, seed: int) -> tuple[Trigger, ...]:
+    def plan(self, seed: int) -> tuple[Aim, ...]:
         assert self.first is not None
         outcome = self.first.outcome
-        return plans.draw(seed, outcome.usage, self.kinds, resumable=Fact("resumable") in outcome.observation.facts)
+        return aiming.drawn(seed, outcome.sites, self.kinds, resumable=Fact("resumable") in outcome.observation.facts)
 
     def run_seeds(self, seeds: Iterable[int], twice: bool, shrink: bool) -> Iterator[int]:
         """Yields each seed once it has been judged."""
@@ -264,7 +265,7 @@ class Search:
         tally.seeds = tally.seeds + 1
         tally.last = attempt
         tally.faults.update(each.kind for each in outcome.fired)
-        tally.called.update(outcome.usage)
+        tally.called.update(outcome.sites)
         tally.spared.update(dict.fromkeys(outcome.spared))
         finding = self._finding(outcome)
         if finding is not None and not outcome.hits:
@@ -272,7 +273,7 @@ class Search:
         if finding is not None and outcome.excuse:
             tally.excused[outcome.excuse] += 1
             return
-        tally.interrupted.update(each.victim for each in outcome.fired if each.moment not in ("start", "replied"))
+        tally.interrupted.update(each.victim for each in outcome.fired if each.interrupts)
         if finding is not None and self._is_new(attempt, finding):
             finding = self._confirmed(attempt, finding)
             if finding is not None and not replays and self._may_be_chance(attempt, finding):
@@ -307,7 +308,7 @@ class Search:
         self._learn(plain)
         if finding.kind in ("output", "file") and self._finding(outcome) is not None:
             late_ms = max(outcome.observation.duration_s - plain.outcome.observation.duration_s, 0.001) * 1000.0
-            self._learn_delays((seed, plans.as_delays(outcome.fired, ms)) for ms in (late_ms, 3 * late_ms, *DELAYS_MS))
+            self._learn_delays((seed, _as_pauses(outcome.fired, ms)) for ms in (late_ms, 3 * late_ms, *DELAYS_MS))
             if self._finding(outcome) is not None:
                 self._learn_plain_runs(PLAIN_RUNS + MORE_PLAIN_RUNS)
         return self._finding(outcome)
@@ -348,6 +349,11 @@ class Search:
         self.judge.trials = []
         self._seen = set()
         self.judge.doubted = set()
+
+
+def _as_pauses(faults: Iterable[Aim], duration_ms: float) -> tuple[Aim, ...]:
+    """Returns pauses at the moments of faults. They change timings and the order of results too, and lose nothing."""
+    return tuple(replace(x, kind=FaultKind.FREEZE_WORKER, duration_ms=duration_ms) for x in faults if not x.again)
 
 
 def _signature(attempt: Attempt, finding: Finding) -> tuple[str, ...]:

@@ -182,7 +182,7 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
         )
     gaps = [f"the death of {listed(list(tally.spared), NAMES_MAX)}"] if tally.spared else []
     gaps += [f"{_count(count, 'run')} in which {why}" for why, count in tally.excused.most_common(2)]
-    called = tally.called.union(search.first.outcome.usage if search.first is not None else ())
+    called = tally.called.union(search.first.outcome.sites if search.first is not None else ())
     if tally.faults and (missed := sorted(called - tally.interrupted)):
         gaps.append(f"faults during {listed([f'`{name}`' for name in missed], NAMES_MAX)}, which no seed has struck")
     advice = "run more seeds" if FaultKind.KILL_DRIVER in search.kinds else "add kill_driver to the faults"

@@ -19,8 +19,10 @@ import pytest
 
 import ftray
 import ftray.sim
-from ftray.sim.user import api, plans
-from ftray.sim.user.records import Usage
+from ftray.chaos import aiming
+from ftray.chaos.aiming import Site
+from ftray.chaos.verdicts.diagnosis import Callee
+from ftray.sim.user import api
 
 pytest.importorskip("greenlet")
 
@@ -69,16 +71,16 @@ CHARGES = """
 
 
 def test_plans_reach_a_rare_function_and_each_of_its_writes() -> None:
-    usage = {"work": Usage(calls=10_000), "publish": Usage(calls=1, writes=3)}
-    faults = [fault for seed in range(50) for fault in plans.draw(seed, usage, plans.DEFAULT_KINDS)]
+    sites = {"work": Site("work", Callee("work"), 10_000), "publish": Site("publish", Callee("publish"), 1, writes=3)}
+    faults = [fault for seed in range(50) for fault in aiming.drawn(seed, sites, aiming.DEFAULT_KINDS)]
     assert {(x.moment, x.step) for x in faults if x.name == "publish"} >= {
         ("ran", 0),
         *(("write", n) for n in (1, 2, 3)),
     }
-    assert plans.draw(7, usage, plans.DEFAULT_KINDS) == plans.draw(
-        7, dict(reversed(usage.items())), plans.DEFAULT_KINDS
+    assert aiming.drawn(7, sites, aiming.DEFAULT_KINDS) == aiming.drawn(
+        7, dict(reversed(sites.items())), aiming.DEFAULT_KINDS
     )
-    assert plans.draw(7, usage, ()) == plans.draw(7, {}, plans.DEFAULT_KINDS) == ()
+    assert aiming.drawn(7, sites, ()) == aiming.drawn(7, {}, aiming.DEFAULT_KINDS) == ()
 
 
 def test_bad_arguments_are_refused_before_any_run() -> None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ftray.chaos.aiming import Moment, Site
+from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
-from ftray.sim.user.records import Moment, Usage
 from ftray.worker.execution.state import Push, WorkerState
 
 CALL_MS = (0.1, 1.5, 1.5, 4.0)
@@ -31,8 +32,8 @@ class Call:
     retries: int = 0
     timeout_s: float = 0.0
     streams: bool = False
-    number: int = -1
-    """Among the calls of its function, in the order of their first starts."""
+    number: int = 0
+    """The call's number among those of its function, from 1, in the order of their first starts."""
     runs: int = 0
     answered: bool = False
     """Whether the call's owner has had a result, so that a further run reconstructs that."""
@@ -62,7 +63,7 @@ class Calls(TaskObserver):
         self._tasks: dict[Process, str] = {}
         """The function that each worker has started last."""
         self.by_id: dict[bytes, Call] = {}
-        self.usage: dict[str, Usage] = {}
+        self.sites: dict[str, Site] = {}
         self.workers: dict[Process, WorkerState] = {}
         self.changed_ms = sim.now_ms
         self._sim = sim
@@ -116,8 +117,8 @@ class Calls(TaskObserver):
         self._tasks[running.thread.process] = call.name
         sleep(self._call_ms * self._rng.uniform(0.8, 1.2) / 1000.0)
         if not call.runs:
-            usage = self.usage.setdefault(call.name, Usage(call.actor))
-            call.number, usage.calls = usage.calls, usage.calls + 1
+            site = self.sites.setdefault(call.name, Site(call.name, Callee(call.name, call.actor, call.retries)))
+            call.number = site.calls = site.calls + 1
         call.runs = call.runs + 1
         call.process = running.thread.process
         call.started_ms = self._sim.now_ms
@@ -135,8 +136,8 @@ class Calls(TaskObserver):
     def _on_ran(self, call: Call) -> None:
         if call.runs and not call.ran:
             call.ran = True
-            usage = self.usage[call.name]
-            usage.duration_ms = max(usage.duration_ms, self._sim.now_ms - call.started_ms)
+            site = self.sites[call.name]
+            site.duration_ms = max(site.duration_ms, self._sim.now_ms - call.started_ms)
             self._note(call, "has run")
             self._on_moment(call, "ran", "")
 
@@ -150,8 +151,8 @@ class Calls(TaskObserver):
     def on_item_sent(self, message: Push) -> None:
         if (call := self.by_id.get(message.task_id)) is not None and call.runs:
             call.yields += 1
-            usage = self.usage[call.name]
-            usage.yields = max(usage.yields, call.yields)
+            site = self.sites[call.name]
+            site.yields = max(site.yields, call.yields)
             self.changed_ms = self._sim.now_ms
             self._on_moment(call, "yield", "")
 
@@ -165,10 +166,10 @@ class Calls(TaskObserver):
         if call is not None and call.runs and not call.ran:
             call.writes = call.writes + 1
             call.has_effects = True
-            usage = self.usage[call.name]
-            usage.writes = max(usage.writes, call.writes)
+            site = self.sites[call.name]
+            site.writes = max(site.writes, call.writes)
             self._on_moment(call, "write", what)
 
     def _note(self, call: Call, what: str) -> None:
         self.changed_ms = self._sim.now_ms
-        self._sim.note(f"{running.thread.process}: {call.name} #{call.number + 1} {what}")
+        self._sim.note(f"{running.thread.process}: {call.name} #{call.number} {what}")

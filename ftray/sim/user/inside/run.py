@@ -427,7 +427,7 @@ class Run:
         outcome.hits = [x.blamed() for x in triggers.fired]
         outcome.story = triggers.story()
         outcome.spared = list(triggers.spared)
-        outcome.usage = self._calls.usage
+        outcome.sites = self._calls.sites
         outcome.libraries = self._imports.libraries()
         outcome.cluster = self._sessions.description
         outcome.overwritten = tuple(self._files.overwritten)

@@ -21,6 +21,7 @@ from signal import SIGKILL
 
 import msgspec
 
+from ftray.chaos.aiming import Aim, Moment
 from ftray.chaos.checkers.history import counted
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
@@ -32,7 +33,6 @@ from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import sleep
 from ftray.sim.user.inside.calls import Call, Calls
-from ftray.sim.user.records import Moment, Trigger
 
 DRAIN_DEADLINE = 5
 """Selects the injector's longest deadline."""
@@ -52,7 +52,7 @@ SILENCE_RECOVERY_MS = 15_000.0
 
 @dataclass
 class _Fired:
-    fault: Trigger
+    fault: Aim
     hit: Hit
     call: Call
     victims: list[Process]
@@ -70,7 +70,7 @@ class _Fired:
         return msgspec.structs.replace(self.hit, callees=tuple(dict.fromkeys([*callees, *more])))
 
 
-def _due(fault: Trigger, call: Call, moment: Moment) -> Trigger | None:
+def _due(fault: Aim, call: Call, moment: Moment) -> Aim | None:
     """Returns the fault as it fires at this moment of its call, or None if it goes on waiting.
 
     A seed has only one restart of the driver. So that fires in any attempt, and at the latest before the call replies,
@@ -90,7 +90,7 @@ class FaultTriggers:
         self,
         cluster: SimCluster,
         injector: Injector,
-        faults: Sequence[Trigger],
+        faults: Sequence[Aim],
         on_user_process: Callable[[Process], None],
         restart_driver: Callable[[], Process | None],
     ) -> None:
@@ -133,14 +133,14 @@ class FaultTriggers:
                 if fault.moment not in ("during", "replied"):
                     sleep(fault.delay_ms / 1000.0)  # The fault comes before the thread's next step.
 
-    def _fire(self, fault: Trigger, call: Call, process: Process, what: str) -> None:
+    def _fire(self, fault: Aim, call: Call, process: Process, what: str) -> None:
         if fault.kind == Kind.KILL_DRIVER:
             self._fire_at_driver(fault, call, what)
             return
         host = next((each for each in self._cluster.nodes if each.machine is process.machine and each.running), None)
         if not process.alive or call.process is not process:
             return
-        other = GROUP_SIZE_STEP * (fault.call + fault.number) if fault.kind.takes_group else DRAIN_DEADLINE
+        other = GROUP_SIZE_STEP * (fault.call - 1 + fault.number) if fault.kind.takes_group else DRAIN_DEADLINE
         hosts = [] if host is None else [host]
         if host is not None and fault.kind.takes_group:
             hosts = self._injector.group_of(Fault(fault.kind, other=other), host)
@@ -157,7 +157,7 @@ class FaultTriggers:
         self._record(_Fired(fault, hit, call, victims))
         self._inject(fault, other, process, host, hosts, victims)
 
-    def _fire_at_driver(self, fault: Trigger, call: Call, what: str) -> None:
+    def _fire_at_driver(self, fault: Aim, call: Call, what: str) -> None:
         if (killed := self._restart_driver()) is not None:
             text = f"the driver was killed {self._when(fault, call, what)}, and started again"
             self._record(_Fired(fault, Hit(text, driver=True), call, [killed]))
@@ -169,7 +169,7 @@ class FaultTriggers:
         self._sim.note(f"FAULT {fired.fault.number}: {fired.hit.text}")
 
     def _inject(
-        self, fault: Trigger, other: int, process: Process, host: Host | None, hosts: list[Host], victims: list[Process]
+        self, fault: Aim, other: int, process: Process, host: Host | None, hosts: list[Host], victims: list[Process]
     ) -> None:
         """Carries out a fault that has been recorded, and notes until when the cluster may take to recover."""
         if fault.kind == Kind.FREEZE_WORKER:  # Not through the injector, so that the clock may jump during a long one.
@@ -189,7 +189,7 @@ class FaultTriggers:
             for each in [x for lost in hosts for x in lost.machine.alive()]:
                 each.send_signal(SIGKILL)
 
-    def _describe(self, fault: Trigger, host: Host | None, hosts: list[Host]) -> str:
+    def _describe(self, fault: Aim, host: Host | None, hosts: list[Host]) -> str:
         node = "the driver's node" if host is None else host.name.replace("node", "node ")
         if fault.kind.takes_group and len(hosts) > 1:
             node = f"{len(hosts)} of {len(self._cluster.nodes)} spot nodes at once"
@@ -200,7 +200,7 @@ class FaultTriggers:
         if objection := next(self._objections([worker], None), ""):
             self.spared[objection] = None
             return False
-        return not self._is_last_keeper(worker)
+        return not self._has_last_copy(worker)
 
     def _may_lose(self, hosts: Sequence[Host], kind: Kind) -> bool:
         if not hosts or self._sim.now_ms < (self._audible_ms if kind.takes_group else self.recovered_ms):
@@ -216,7 +216,7 @@ class FaultTriggers:
         nodes = [node for host in hosts if (node := host.running) is not None]
         return {key for node in nodes for key, copy in node.raylet.state_replica.copies.items() if copy.parts}
 
-    def _is_last_keeper(self, process: Process) -> bool:
+    def _has_last_copy(self, process: Process) -> bool:
         """Whether a worker may have the only record of something, because a lost node had the other."""
         if self._sim.now_ms >= self.recovered_ms or not any(each.hit.node for each in self.fired):
             return False
@@ -272,7 +272,7 @@ class FaultTriggers:
                     found.setdefault(call.name, Callee(call.name, retries=call.retries))
         return tuple(found.values())
 
-    def _when(self, fault: Trigger, call: Call, what: str) -> str:
+    def _when(self, fault: Aim, call: Call, what: str) -> str:
         name = f"`{call.name}`"
         if fault.moment == "replied" or (fault.moment == "during" and call.ran):
             text = f"after {name} had returned"
@@ -284,7 +284,7 @@ class FaultTriggers:
                 "yield": f"after {name} had yielded {counted(call.yields, 'item')}",
                 "during": f"{(self._sim.now_ms - call.started_ms) / 1000.0:.4g} s into {name}",
             }[fault.moment]
-        return f"{text} ({'the retry of ' * fault.again}call {call.number + 1})"
+        return f"{text} ({'the retry of ' * fault.again}call {call.number})"
 
     # --- consequences -------------------------------------------------------------------------------------------------
 
