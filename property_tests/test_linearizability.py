@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.histories import mutate, simulate
+from support.naive_linearizability import is_linearizable
 
 from ftray.chaos.checkers import linearizability, search
 from ftray.chaos.checkers.explanation import Explanation
 from ftray.chaos.checkers.history import History, Operation
 from ftray.chaos.checkers.linearizability import Report, Verdict, check
 from ftray.chaos.checkers.models import MODELS, WHOLE, CasRegister, FifoQueue, Model, Register
-from ftray.chaos.checkers.naive import is_linearizable
 
 pytestmark = pytest.mark.heavy
 

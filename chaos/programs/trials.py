@@ -19,12 +19,10 @@ from chaos.programs.steps import Program
 from chaos.programs.verdict import judge
 from chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.base.wire.node_queries import GetNode
-from ftray.chaos import node_leaks
 from ftray.chaos.control import GcsProbe
-from ftray.chaos.driver_leaks import held
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
-from ftray.chaos.polling import waited
+from ftray.chaos.leaks import in_driver, in_nodes, waited
 from ftray.chaos.target import DRAIN_S, FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
@@ -101,7 +99,7 @@ class Trials:
         while self._threads:
             self._threads.pop().join()
         if finished:
-            problems = waited(lambda: held() or node_leaks.in_nodes(self._context), LEFT_S)
+            problems = waited(lambda: in_driver() or in_nodes(self._context), LEFT_S)
             problems = [f"leaked: {line}" for line in problems]
         else:
             problems = [f"not finished after {hang_s:g} s, {probe.where()}"]

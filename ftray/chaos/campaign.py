@@ -13,14 +13,15 @@ Rules
 from __future__ import annotations
 
 import itertools
+import os
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from ftray.base import system
 from ftray.chaos import nemeses, record
 from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError
-from ftray.chaos.load import LoadSamples, threads_per_cpu
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 
@@ -30,6 +31,45 @@ RECOVERY_MS_MAX_UNTRACED = 2_000.0
 """The longest that the next fault waits for interrupted tasks of a user's script, which may no longer need them."""
 RETRY_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
+
+
+LOAD_KEPT_MS = 30_000.0
+
+
+def threads_per_cpu() -> float:
+    """The runnable threads of the whole machine, the caller included, for each of its CPUs; 0 if it does not tell."""
+    text = system.read_kernel_file("/proc/loadavg")
+    return int(text.split()[3].partition("/")[0]) / (os.cpu_count() or 1) if text else 0.0
+
+
+class LoadSamples:
+    """Measures how much longer work takes on this machine than on an idle one: with n runnable threads for each CPU,
+    n times as long. Each sample stands for the time since the one before.
+
+    Rejected: the load average (it lags by a minute, and a recovery lasts milliseconds); the harness's own wait for a
+    CPU (it mostly sleeps, so the kernel treats it unlike a process that computes).
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()
+
+    def add(self, now_ms: float, per_cpu: float) -> None:
+        self._samples.append((now_ms, max(per_cpu, 1.0)))
+        while self._samples[0][0] < now_ms - LOAD_KEPT_MS:
+            self._samples.popleft()
+
+    def mean(self, begin_ms: float, end_ms: float) -> float:
+        """The mean load in that time; at least 1."""
+        total = covered_ms = 0.0
+        later: tuple[float, float] | None = None
+        for at_ms, load in reversed(self._samples):
+            if later is not None and (span_ms := min(later[0], end_ms) - max(at_ms, begin_ms)) > 0:
+                total = total + span_ms * later[1]
+                covered_ms = covered_ms + span_ms
+            if at_ms <= begin_ms:
+                break
+            later = at_ms, load
+        return total / covered_ms if covered_ms else 1.0
 
 
 def _parts(target: str) -> set[str]:

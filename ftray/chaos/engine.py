@@ -28,14 +28,13 @@ from typing import Any
 
 from ftray import VERSION
 from ftray.base.wire.domains import MARKET_LABEL, SPOT
-from ftray.chaos import final_checks, harness_errors, judging, machines, node_leaks, task_marks
+from ftray.chaos import final_checks, harness_errors, judging, leaks, machines, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
-from ftray.chaos.polling import waited
 from ftray.chaos.program import Driver, DriverSpec, Program
 from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
@@ -138,8 +137,8 @@ class Engine:
     def go(self) -> Run:
         """Executes the run and returns its record."""
         run = self.run
-        former = os.environ.get(node_leaks.MARK)
-        os.environ[node_leaks.MARK] = self._mark
+        former = os.environ.get(leaks.MARK)
+        os.environ[leaks.MARK] = self._mark
         try:
             try:
                 ended = signals.sweep()
@@ -150,9 +149,9 @@ class Engine:
                     self._with_cluster()
             finally:
                 if former is None:
-                    del os.environ[node_leaks.MARK]
+                    del os.environ[leaks.MARK]
                 else:
-                    os.environ[node_leaks.MARK] = former
+                    os.environ[leaks.MARK] = former
                 self._clean()
             run.outcome = verdict_of(run.checks)
             run.diagnosis = run.diagnosis or judging.diagnosis(run)
@@ -353,7 +352,7 @@ class Engine:
         assert faults.end_ms is not None
         if pace := judging.pace(suite, self._rounds_ms(), faults.begin_ms, faults.end_ms):
             self._add(pace)
-        self._add(final_checks.leaks(context, in_nodes=not self._against))
+        self._add(final_checks.leaks(context, owns_nodes=not self._against))
         self._measure(context)
         self._add(judging.memory(suite, self._used))
         self._add(judging.descriptors(self._used))
@@ -382,8 +381,8 @@ class Engine:
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
-        left = waited(lambda: list(node_leaks.processes(self._mark).values()), GONE_S)
-        for pid in node_leaks.processes(self._mark):
+        left = leaks.waited(lambda: list(leaks.processes(self._mark).values()), GONE_S)
+        for pid in leaks.processes(self._mark):
             signals.kill(pid)
         if self.run.phases and self.run.phases[-1].name == "check":
             self._add(judging.checked("processes", "no process remains", "processes outlived the cluster", left))
@@ -430,7 +429,7 @@ class Engine:
         self._used_ms = clock_ms()
         for pid, name in self._measured(context).items():
             key = f"{name} (process {pid})"
-            if (first or key in self._used) and (usage := node_leaks.usage(pid)) is not None:
+            if (first or key in self._used) and (usage := leaks.usage(pid)) is not None:
                 self._used.setdefault(key, []).append(usage)
 
     def _collect_deaths(self, context: FaultContext) -> None:

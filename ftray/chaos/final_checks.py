@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from ftray.chaos import judging, node_leaks
+from ftray.chaos import judging
 from ftray.chaos.control import connect
-from ftray.chaos.polling import waited
+from ftray.chaos.leaks import in_nodes, waited
 from ftray.chaos.program import Driver
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
 from ftray.chaos.target import FaultContext
@@ -81,14 +81,14 @@ def remove_detached(context: FaultContext) -> None:
                 connection.command(RemoveGroup(group.group_id))
 
 
-def leaks(context: FaultContext, in_nodes: bool) -> Check:
-    """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
+def leaks(context: FaultContext, owns_nodes: bool) -> Check:
+    """Looks for leaks while the drivers are connected and idle. `owns_nodes`: only the workload uses the nodes."""
     if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
-    if not in_nodes and all(driver.left is None for driver in context.drivers):
+    if not owns_nodes and all(driver.left is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the cluster is shared, and the program has exited")
     held = [f"driver {driver.number}: {line}" for driver in context.drivers for line in driver.left or ()]
-    if in_nodes:
-        held += waited(lambda: node_leaks.in_nodes(context), LEFT_S)
-    good = "no references, pins, leases, actors or objects remain" if in_nodes else "nothing remains in the drivers"
+    if owns_nodes:
+        held += waited(lambda: in_nodes(context), LEFT_S)
+    good = "no references, pins, leases, actors or objects remain" if owns_nodes else "nothing remains in the drivers"
     return judging.checked("leaks", good, "leaks were found", held)

@@ -243,10 +243,9 @@ def main() -> None:
         except WrongResultError as error:
             report("wrong", number, str(error), list(error.details), check=error.check)
         del workload
-        from ftray.chaos.driver_leaks import held
-        from ftray.chaos.polling import waited
+        from ftray.chaos.leaks import in_driver, waited
 
-        report("left", details=waited(held, HELD_S))
+        report("left", details=waited(in_driver, HELD_S))
         while commands.get():
             pass
         ftray.shutdown()

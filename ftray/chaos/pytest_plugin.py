@@ -37,8 +37,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def ftray_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A cluster of one head and two nodes, to which this process is connected; it ends with the test. The
     program under test may call `ftray.init`, which joins it."""
-    from ftray.chaos.hosting import hosting
     from ftray.chaos.layered import LayeredCluster
+    from ftray.chaos.manual import hosting
     from ftray.cluster_utils import Cluster
 
     marker = request.node.get_closest_marker(MARKER)

@@ -8,12 +8,16 @@ Replacements start in threads, so they do not block the run.
 
 from __future__ import annotations
 
+import glob
 import random
+import re
 import signal
 import subprocess
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 
 from ftray.base.wire.node_queries import GetNode, StartDrain
@@ -22,7 +26,6 @@ from ftray.base.wire.tool_client import ToolClient, ToolError
 from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
-from ftray.chaos.logs import Logs
 from ftray.chaos.program import Driver
 from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
@@ -38,6 +41,33 @@ DRAIN_S = 2.0
 DRAINED_S = 30.0
 """The timeout for the whole drain."""
 RESOURCES = ("num_cpus", "num_gpus", "resources", "labels")
+
+
+_TRACEBACK = re.compile(r"^Traceback \(most recent call last\):\n(?: .*\n)*  File (.*)\n(?:    .*\n)*(\w[\w.]*)", re.M)
+
+
+class Logs:
+    """Finds exceptions in the logs of all sessions in a folder. They are defects even if they have no visible effect.
+    Logs are read during the run, because those of dead nodes get deleted."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._read: dict[Path, int] = {}
+        self._found: Counter[str] = Counter()
+
+    def exceptions(self) -> list[str]:
+        """The exceptions logged so far, one line per type and location."""
+        former, self._read = self._read, {}
+        for path in map(Path, glob.glob(f"{glob.escape(self._folder)}/session_*_*/logs/raylet.log")):
+            try:
+                with path.open("rb") as file:
+                    file.seek(former.get(path, 0) if former.get(path, 0) <= path.stat().st_size else 0)
+                    text = file.read().decode("utf-8", "replace")
+                    self._read[path] = file.tell()
+            except FileNotFoundError:
+                continue
+            self._found.update(f"{name} at {place}" for place, name in _TRACEBACK.findall(text))
+        return [f"{count} × {what}" for what, count in self._found.most_common()]
 
 
 @dataclass(eq=False, repr=False)

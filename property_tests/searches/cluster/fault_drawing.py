@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from chaos.programs.steps import Account, Actor, Call, Pause, Program, Read, Transfer
+from ftray.chaos.aiming import log_uniform
 from ftray.chaos.faults import INVOLVED, MESSAGE_EVENTS, Event, Fault
 from ftray.chaos.faults import FaultKind as Kind
-from ftray.sim.user.plans import log_uniform
 
 if TYPE_CHECKING:
     from random import Random

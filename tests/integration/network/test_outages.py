@@ -34,8 +34,7 @@ def members():
 """
 
 FRAGILE = """
-from ftray.chaos.driver_leaks import held
-from ftray.chaos.polling import waited
+from ftray.chaos.leaks import in_driver, waited
 from ftray.chaos.workloads import base, fragile
 
 before = members()
@@ -48,7 +47,7 @@ while not asked():
 workload.round(next(rounds))
 assert members() == before, ftray.nodes()
 del workload
-print("leaked", waited(held, 10))
+print("leaked", waited(in_driver, 10))
 """
 
 COUNTER = """

@@ -16,8 +16,8 @@ from support.processes import freeze, wait_for_file, wait_for_none, wait_for_tex
 import ftray
 from ftray.base.wire.tool_client import ToolClient
 from ftray.chaos.conditions import Condition
-from ftray.chaos.driver_leaks import held
 from ftray.chaos.layered import LayeredCluster
+from ftray.chaos.leaks import in_driver
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
 from ftray.owner.shell.core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -34,7 +34,7 @@ def ask(cluster, node, what):
 
 def assert_nothing_is_left(cluster):
     core = get_core()
-    wait_for_none(held, LIMIT_S)
+    wait_for_none(in_driver, LIMIT_S)
     for node in cluster.nodes:
         wait_for_none(lambda node=node: ask(cluster, node, "node")["leases"], LIMIT_S, "leases")
         wait_for_none(lambda node=node: ask(cluster, node, "memory")["objects"], LIMIT_S, "objects")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ftray.chaos import judging
+from ftray.chaos.campaign import LoadSamples, threads_per_cpu
 from ftray.chaos.control import death_cause, exited_gracefully
-from ftray.chaos.load import LoadSamples, threads_per_cpu
 from ftray.chaos.record import OVER, Check, Death, Event, Fault, Outcome, Phase, Run, Sample, decode, encode, verdict_of
 from ftray.chaos.suite import read
 from ftray.chaos.terminal import Lines, line_of, state
