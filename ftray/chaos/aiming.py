@@ -20,14 +20,16 @@ Rejected: faults by the clock (they miss short calls, and hit a long one until i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from random import Random
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from ftray.base.user_input.files import suggest_names
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.verdicts.diagnosis import Callee, listed
+
+if TYPE_CHECKING:
+    from random import Random
 
 NAMES_MAX = 5
 REPLAYING_ACTORS_MAX = 2
@@ -216,27 +218,31 @@ def kinds_of(names: str | Iterable[str] | None) -> tuple[Kind, ...]:
     return tuple(kind for kind in KINDS if kind in chosen)
 
 
-def drawn(seed: int, sites: Mapping[str, Site], kinds: Sequence[Kind], resumable: bool = False) -> tuple[Aim, ...]:
-    """Draws the faults of a seed. `sites` are in the order of their first calls. Only a resumable program loses its
-    driver."""
-    faults = _draw_in_cluster(seed, sites, [kind for kind in kinds if kind != Kind.KILL_DRIVER])
+def drawn(
+    seed: int,
+    stream: Callable[[str], Random],
+    sites: Mapping[str, Site],
+    kinds: Sequence[Kind],
+    resumable: bool = False,
+) -> tuple[Aim, ...]:
+    """Draws the faults of a seed. `stream` gives that seed's generator of a name. `sites` are in the order of their
+    first calls. Only a resumable program loses its driver."""
+    faults = _draw_in_cluster(stream("faults"), sites, [kind for kind in kinds if kind != Kind.KILL_DRIVER])
     if resumable and sites and Kind.KILL_DRIVER in kinds and (seed % RESTART_EVERY == 0 or not faults):
-        return (*faults, _draw_restart(seed, list(sites.values()), len(faults) + 1))
+        return (*faults, _draw_restart(seed, stream("restart"), list(sites.values()), len(faults) + 1))
     return faults
 
 
-def _draw_restart(seed: int, sites: Sequence[Site], number: int) -> Aim:
+def _draw_restart(seed: int, rng: Random, sites: Sequence[Site], number: int) -> Aim:
     """Some restarts come at the program's end, when all that can be skipped or repeated has been done."""
     if seed % (4 * RESTART_EVERY) == 0:
         return _restart(sites[-1], sites[-1].calls, number)
-    rng = Random(f"{seed}/restart")
     site = rng.choice(sites)
     moment, step, delay_ms = _draw_moment(rng, site)
     return Aim(Kind.KILL_DRIVER, site.name, rng.randint(1, site.calls), moment, step, delay_ms, number=number)
 
 
-def _draw_in_cluster(seed: int, sites: Mapping[str, Site], kinds: Sequence[Kind]) -> tuple[Aim, ...]:
-    rng = Random(f"{seed}/faults")
+def _draw_in_cluster(rng: Random, sites: Mapping[str, Site], kinds: Sequence[Kind]) -> tuple[Aim, ...]:
     faults: list[Aim] = []
     names = sorted(sites)
     for number in range(1, rng.choice(FAULT_COUNTS) + 1) if names and kinds else ():

@@ -30,6 +30,7 @@ from ftray.chaos.verdicts.facts import Fact
 from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
 from ftray.exceptions import CheckpointError
 from ftray.raylet.session import checkpoint_copies
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.user.interpreters import Interpreters
 from ftray.sim.user.records import Order, Outcome, Program, SimulationError
 
@@ -219,7 +220,8 @@ class Search:
     def plan(self, seed: int) -> tuple[Aim, ...]:
         assert self.first is not None
         outcome = self.first.outcome
-        return aiming.drawn(seed, outcome.sites, self.kinds, resumable=Fact("resumable") in outcome.observation.facts)
+        resumable = Fact("resumable") in outcome.observation.facts
+        return aiming.drawn(seed, Simulation(seed).stream, outcome.sites, self.kinds, resumable)
 
     def run_seeds(self, seeds: Iterable[int], twice: bool, shrink: bool) -> Iterator[int]:
         """Yields each seed once it has been judged."""

@@ -20,8 +20,10 @@ import pytest
 import ftray
 import ftray.sim
 from ftray.chaos import aiming
-from ftray.chaos.aiming import Site
+from ftray.chaos.aiming import Aim, Site
+from ftray.chaos.faults import FaultKind
 from ftray.chaos.verdicts.diagnosis import Callee
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.user import api
 
 pytest.importorskip("greenlet")
@@ -70,17 +72,19 @@ CHARGES = """
 # --- plans ------------------------------------------------------------------------------------------------------------
 
 
+def drawn(seed: int, sites: dict[str, Site], kinds: tuple[FaultKind, ...]) -> tuple[Aim, ...]:
+    return aiming.drawn(seed, Simulation(seed).stream, sites, kinds)
+
+
 def test_plans_reach_a_rare_function_and_each_of_its_writes() -> None:
     sites = {"work": Site("work", Callee("work"), 10_000), "publish": Site("publish", Callee("publish"), 1, writes=3)}
-    faults = [fault for seed in range(50) for fault in aiming.drawn(seed, sites, aiming.DEFAULT_KINDS)]
+    faults = [fault for seed in range(50) for fault in drawn(seed, sites, aiming.DEFAULT_KINDS)]
     assert {(x.moment, x.step) for x in faults if x.name == "publish"} >= {
         ("ran", 0),
         *(("write", n) for n in (1, 2, 3)),
     }
-    assert aiming.drawn(7, sites, aiming.DEFAULT_KINDS) == aiming.drawn(
-        7, dict(reversed(sites.items())), aiming.DEFAULT_KINDS
-    )
-    assert aiming.drawn(7, sites, ()) == aiming.drawn(7, {}, aiming.DEFAULT_KINDS) == ()
+    assert drawn(7, sites, aiming.DEFAULT_KINDS) == drawn(7, dict(reversed(sites.items())), aiming.DEFAULT_KINDS)
+    assert drawn(7, sites, ()) == drawn(7, {}, aiming.DEFAULT_KINDS) == ()
 
 
 def test_bad_arguments_are_refused_before_any_run() -> None:
