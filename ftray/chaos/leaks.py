@@ -11,14 +11,17 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ftray.base import system
 from ftray.base.wire.node_queries import GetMemory, GetNode, ListActorStates
 from ftray.chaos.judging import Usage
-from ftray.chaos.target import FaultContext
 from ftray.exceptions import CHAOS_VARIABLE
 from ftray.owner.shell.core import get_core
 from ftray.raylet.session import dir_lock
+
+if TYPE_CHECKING:
+    from ftray.chaos.target import FaultContext
 
 MARK = CHAOS_VARIABLE
 """An environment variable that all processes of a run have."""
