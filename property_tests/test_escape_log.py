@@ -9,9 +9,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.base.ids import PUT_INDEX, return_id
-from ftray.features.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
+from ftray.features.succession.logic.escape_log import EscapeLog
 from ftray.features.succession.logic.rebuilding import Rebuilding
-from ftray.features.succession.logic.snapshot import restore_objects
+from ftray.features.succession.logic.record_format import FUNCTION, encode_record, read_records, repair, restore_objects
 from ftray.owner.lineage.references import LineageReferences
 from ftray.owner.lineage.table import ALL_RETURNS, Lineage
 from ftray.owner.lineage.uses import Uses
@@ -149,12 +149,13 @@ class Records(RuleBasedStateMachine):
 
     @invariant()
     def escaped_objects_can_be_rebuilt(self):
-        snapshot, lineage = read_records(OWNER, self.stored, False, SKIPPED)
+        records = read_records(encode_record(self.stored))
+        repair(records, OWNER, False, SKIPPED)
         table = ReferenceTable(OWNER)
-        restore_objects(table, states := ObjectTable(table.entries), snapshot)
+        restore_objects(table, states := ObjectTable(table.entries), records)
         Rebuilding(table, states, crashed=True, killed=False)
         table.check()
-        tasks = {task.task_id: task for task in lineage.tasks}
+        tasks = records.tasks
 
         def check_task(task_id):
             task = tasks[task_id]

@@ -369,7 +369,7 @@ class Raylet:
         local.register(m.ObjectsMovedAck, self.relay.on_move_seen)
         local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
-        local.register_with_payload(m.TransferOwnership, self.succession.on_snapshot)
+        local.register_with_payload(m.TransferOwnership, self.succession.on_exit)
         local.register(o.RecordObjects, self.succession.on_records)
         local.register(o.RollCallAnswer, self.succession.on_roll_call_answer)
         local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))

@@ -98,7 +98,7 @@ class PrepareExit(Message, tag=128):
 
 class TransferOwnership(Message, tag=122):
     """The sending driver or worker is about to exit while others hold its objects, so the node starts a successor.
-    Payload: the successor's state (`succession/logic/snapshot.py`).
+    Payload: its final records (`succession/logic/record_format.py`).
     """
 
     borrowers: tuple[bytes, ...] = ()
@@ -114,7 +114,7 @@ class BecomeSuccessor(Message, tag=123):
 
     generation: Count = 0
     crashed: bool = False
-    """The payload is the records of a crashed owner instead."""
+    """The owner has crashed, so the payload has only the records that it has written ahead."""
     killed: bool = False
     """A user has killed that owner."""
     intact_nodes: tuple[bytes, ...] = ()

@@ -1,7 +1,7 @@
 """Messages that let objects outlive a crash of their owner.
 
-Role: pure data, a part of the union in `messages.py`. Raylets treat records as opaque; `succession/logic/escape_log.py`
-has their format. A *generation* counts the crashes of one owner id.
+Role: pure data, a part of the union in `messages.py`. Raylets treat records as opaque; their format is in
+`succession/logic/record_format.py`. A *generation* counts the crashes of one owner id.
 """
 
 from ftray.base.wire.values import Count, Message

@@ -159,10 +159,6 @@ class Lineage:
         self.note_evicted((found.task_id,))
         return gone
 
-    def evicted(self) -> tuple[bytes, ...]:
-        """The tasks that were evicted for lack of space, oldest first."""
-        return tuple(self._evicted)
-
     def note_evicted(self, task_ids: Iterable[bytes]) -> None:
         self._evicted.update(dict.fromkeys(task_ids))
         while len(self._evicted) > EVICTED_MAX:

@@ -484,10 +484,6 @@ class ReferenceTable:
     def running_tasks(self) -> list[Token]:
         return list(self._tasks)
 
-    def pending_handoffs(self) -> tuple[tuple[Token, bytes, tuple[bytes, ...]], ...]:
-        """The unacknowledged replies: token, receiver, objects."""
-        return tuple((token, receiver, ids) for token, (receiver, ids) in self.handoffs.items())
-
     def adopt(self, object_id: bytes, entry: Entry) -> None:
         """Inserts and indexes an entry of the process that this one succeeds."""
         self.entries[object_id] = entry

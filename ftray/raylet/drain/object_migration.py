@@ -6,7 +6,7 @@
 Rules
 - Requests to owners go through their nodes, and may be delivered twice.
 - An object has moved once its owner knows the new location, so no search is needed afterwards.
-- An object waits until its owner's move is confirmed, since the owner may have to start again from its snapshot. But a
+- An object waits until its owner's move is confirmed, since the owner may have to start again from its records. But a
   silent node can delay the confirmation beyond the deadline, so then it is enough that the successor serves.
 """
 

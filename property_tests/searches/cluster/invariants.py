@@ -11,7 +11,7 @@ from typing import Any
 
 from ftray.base.ids import creator_of_group, creator_tag
 from ftray.features.durable.actor.mode import DurableMode
-from ftray.features.succession.logic.escape_log import FUNCTION
+from ftray.features.succession.logic.record_format import FUNCTION
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState

@@ -23,7 +23,14 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ftray.features.succession.logic.snapshot import export_references, import_references, release_own_references
+from ftray.features.succession.logic.record_format import (
+    Exit,
+    OwnerRecords,
+    final_record,
+    release_own_references,
+    restore_objects,
+)
+from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.outbox import Outbox
 from ftray.owner.references.table import (
     REGISTERED,
@@ -391,12 +398,13 @@ class World:
         if process.running or process.ended or process.submitted or process.fetching:
             return False
         process.refs.clear()
-        release_own_references(process.table)
+        release_own_references(process.table, {})
         self.run_effects(at)
-        estate = export_references(process.table)
+        objects = {x: final_record(entry) for x, entry in process.table.entries.items()}
+        records = OwnerRecords(objects, Exit(dict(process.table.handoffs)))
         self.has_left(at)
         process.table = type(process.table)(process.table.worker_id)
-        import_references(process.table, estate)
+        restore_objects(process.table, ObjectTable(process.table.entries), records)
         for other in range(len(self.processes)):
             if other != at:
                 self.sever(at, other, arrived)

@@ -14,7 +14,6 @@ The model assumes what the logic alone does not ensure; docs/internals/successio
 from __future__ import annotations
 
 import itertools
-import pickle
 import random
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
@@ -28,20 +27,21 @@ from ftray.base.wire.messages import BecomeSuccessor, SuccessorReady, TransferOw
 from ftray.base.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.base.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
 from ftray.features.succession.logic import effects as e
-from ftray.features.succession.logic.escape_log import ObjectRecord, read_records
 from ftray.features.succession.logic.generations import after_takeover
 from ftray.features.succession.logic.node import NodeSuccession
 from ftray.features.succession.logic.owners import STARTS_MAX, Start
 from ftray.features.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
 from ftray.features.succession.logic.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
-from ftray.features.succession.logic.records import life_key
-from ftray.features.succession.logic.replication import LATE, NONE
-from ftray.features.succession.logic.snapshot import (
-    OwnerSnapshot,
-    export_references,
+from ftray.features.succession.logic.record_format import (
+    ObjectRecord,
+    final_record,
+    read_records,
     release_own_references,
+    repair,
     restore_objects,
 )
+from ftray.features.succession.logic.records import life_key
+from ftray.features.succession.logic.replication import LATE, NONE
 from ftray.features.succession.logic.takeover import KEEP_MS, Claim
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
@@ -124,11 +124,10 @@ class Process:
         self.outbox.append(RecordObjects(self.version, {self.identity.object_id: record}, 1, reset=self.version == 1))
 
     def restore(self, message, payload):
+        records = read_records(payload)
         if message.crashed:
-            snapshot, _ = read_records(self.worker_id, msgspec.msgpack.decode(payload), False, 0)
-        else:
-            snapshot = pickle.loads(payload)
-        restore_objects(self.table, self.states, snapshot)
+            repair(records, self.worker_id, False, 0)
+        restore_objects(self.table, self.states, records)
         self.rebuilding = Rebuilding(self.table, self.states, message.crashed, message.killed)
         self.generation = message.generation
         self.ready = True
@@ -137,10 +136,10 @@ class Process:
 
     def exit(self, job_ended):
         if self.rebuilding.phase is REBUILT:  # else its records serve the next successor
-            release_own_references(self.table)
+            release_own_references(self.table, {})
             if borrowers := tuple(sorted(self.table.borrowers())):
-                values = {self.identity.object_id: b"value"}
-                payload = pickle.dumps(OwnerSnapshot(export_references(self.table), values, {}, {}, {}, {}))
+                records = {x: msgspec.msgpack.encode(final_record(entry)) for x, entry in self.table.entries.items()}
+                payload = msgspec.msgpack.encode(records)
                 self.outbox.append((TransferOwnership(borrowers), payload, job_ended))
             else:
                 self.outbox.append(RecordObjects(0, {}, 0, reset=True))
@@ -516,7 +515,7 @@ class Node:
                 self.handle(self.logic.local_calls.on_process_answer, worker_id, message)
             case (transfer, payload, job_ended):
                 start = Start(payload, process.generation, False, False, job_id)
-                self.handle(self.owners.on_snapshot, worker_id, start, transfer, job_ended)
+                self.handle(self.owners.on_exit, worker_id, start, transfer, job_ended)
             case _:
                 self.on_closed(process)
 

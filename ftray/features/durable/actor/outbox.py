@@ -42,7 +42,7 @@ from ftray.features.durable.log.outgoing_calls import (
     Step,
 )
 from ftray.features.durable.log.records import BegunCall, EarlyCall, OutgoingCall
-from ftray.features.succession.logic.lineage_transfer import pack_tasks
+from ftray.features.succession.logic.lineage_transfer import pack_task
 from ftray.owner.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.refs import ObjectRef
@@ -527,7 +527,7 @@ def _describe(item: Submitted) -> OutgoingCall:
     task.frame = b""
     task.args = item.payload
     task.durable_caller = b""  # It is this actor.
-    packed = msgspec.msgpack.encode(pack_tasks([LineageEntry(task.task_id, task, 0, (), ALL_RETURNS)]))
+    packed = pack_task(LineageEntry(task.task_id, task, 0, (), ALL_RETURNS))
     actor_id = b"" if task.actor is None else task.actor.actor_id
     refs = tuple(ref.wire() for ref in item.refs)
     return OutgoingCall(packed, refs, task.key, actor_id, *item.owner, item.former, item.task.cancelled)

@@ -30,7 +30,7 @@ from ftray.features.durable.actor.references import LogReferences
 from ftray.features.durable.caller.keeping import KeptReferences
 from ftray.features.durable.log.outgoing_calls import Outgoing
 from ftray.features.durable.log.records import DurableLog, OutgoingCall, SavedValue
-from ftray.features.succession.logic.lineage_transfer import make_classes, make_tasks, unpack
+from ftray.features.succession.logic.lineage_transfer import make_tasks, unpack
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.references.table import REGISTERED, REGISTERING
 from ftray.owner.shell.objects.access import ObjectAccess
@@ -187,13 +187,8 @@ class Restorer:
     # --- unfinished calls --------------------------------------------------------------------------------------------
 
     def _task_of(self, record: OutgoingCall) -> TaskRecord:
-        packed = unpack(record.task)
         with self._runtime.lock:
-            classes = make_classes(packed, self._submitter.dispatcher)
-            for cls in classes.values():
-                if cls.group:
-                    self._groups.use(cls)
-            (found,) = make_tasks(packed, classes, self._actors.watch)
+            (found,) = make_tasks(unpack(record.task), self._submitter.dispatcher, self._groups.use, self._actors.watch)
             if record.key:
                 self._actors.mark_durable(found.task.actor)
         task: TaskRecord = found.task

@@ -92,7 +92,7 @@ class OutgoingCall(msgspec.Struct, array_like=True, gc=False):
     """A call or task that the actor has made, and that had not ended."""
 
     task: bytes
-    """A `PackedLineage`."""
+    """The encoded `PackedTasks` with this task."""
     refs: tuple[Ref, ...]
     """The objects that the call pins."""
     key: bytes

@@ -1,8 +1,7 @@
-"""Serializes an owner's lineage for its successor.
+"""Serializes a task for another process: its owner's successor, or the next incarnation of a durable actor.
 
 Role: pure. Task records point to scheduling classes, functions and actors of their process, so these are sent as plain
-data and recreated. The references that the lineage holds are sent with the reference table
-(`succession/logic/snapshot.py`).
+data and recreated.
 
 Durable actors store their unfinished calls as `PackedTasks`, so the structures inside it may only grow by trailing
 fields with defaults.
@@ -14,20 +13,19 @@ some options in separate *legacy fields*. These are never written, and read only
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable
+from functools import cache
+from operator import attrgetter
 
 import msgspec
 
 from ftray.base.wire.durable_calls import split_key, with_key
 from ftray.base.wire.placement import Where
 from ftray.base.wire.task_messages import TaskOptions
-from ftray.owner.lineage.table import Lineage, LineageEntry, Yielded
+from ftray.owner.lineage.table import LineageEntry, Yielded
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo, Position, TaskRecord
-
-Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
-"""The number of copies and their nodes, for each object that has several."""
 
 
 class PackedClass(msgspec.Struct, array_like=True):
@@ -42,6 +40,9 @@ class PackedClass(msgspec.Struct, array_like=True):
     group: bytes
     want_max: int
     workers_max: int = sys.maxsize
+
+
+_class_fields = attrgetter(*PackedClass.__struct_fields__)
 
 
 class _Function(msgspec.Struct, array_like=True):
@@ -117,54 +118,14 @@ class PackedTasks(msgspec.Struct, array_like=True):
     classes: dict[int, PackedClass]
 
 
-class PackedLineage(PackedTasks):
-    """An owner's lineage as plain data, with the oldest task first."""
-
-    functions: dict[bytes, bytes]
-    """The serialized functions, by id. The GCS forgets them when their job ends, which a successor may outlive."""
-    lost_nodes: dict[bytes, str]
-    """The nodes on which objects were lost, and why."""
-    copies: Copies = {}
-    evicted: tuple[bytes, ...] = ()
-    """Tasks that are missing for lack of space, which the errors of their results say."""
-    unseen: tuple[bytes, ...] = ()
-    """The tasks whose results only other tasks of this lineage have read (`lineage/uses.py`)."""
-
-
-def pack(
-    lineage: Lineage,
-    functions: Mapping[bytes, bytes],
-    lost_nodes: Mapping[bytes, str],
-    copies: Copies,
-    unseen: tuple[bytes, ...],
-) -> bytes:
-    """Serializes the lineage of an exiting owner. None of its tasks may be running."""
-    packed = pack_tasks(lineage.tasks.values())
-    used = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
-    whole = PackedLineage(packed.tasks, packed.classes, used, dict(lost_nodes), copies, lineage.evicted(), unseen)
-    return msgspec.msgpack.encode(whole)
-
-
-def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = ()) -> PackedTasks:
-    """Packs tasks and their classes, without their functions. They do not pin the arguments in `not_pinned`."""
-    packed = PackedTasks([], {})
-    for entry in entries:
-        each = _pack_task(entry)
-        if not_pinned:
-            each.pinned_ids = tuple(x for x in each.pinned_ids if x not in not_pinned)
-        packed.tasks.append(each)
-        if each.class_id is not None and each.class_id not in packed.classes:
-            cls = entry.task.cls.family
-            packed.classes[each.class_id] = PackedClass(*[getattr(cls, name) for name in PackedClass.__struct_fields__])
-    return packed
-
-
-def _pack_task(entry: LineageEntry) -> PackedTask:
+def pack_task(entry: LineageEntry, not_pinned: Container[bytes] = ()) -> bytes:
+    """Returns `PackedTasks` with one task and its class, without its function. It does not pin `not_pinned`."""
     task: TaskRecord = entry.task
-    return PackedTask(
+    cls = task.cls.family if task.actor is None else None
+    packed = PackedTask(
         function=_Function(task.function.function_id, task.function.own_name),
         options=task.options,
-        class_id=task.cls.family.class_id if task.actor is None else None,
+        class_id=None if cls is None else cls.class_id,
         actor=None if task.actor is None else (task.actor.actor_id, task.actor.name),
         method=with_key(task.method, task.idempotency_key),
         size=entry.size,
@@ -174,6 +135,9 @@ def _pack_task(entry: LineageEntry) -> PackedTask:
         digests=entry.digests,
         **{name: getattr(task, name) for name in RECORD_FIELDS},
     )
+    packed.pinned_ids = tuple(x for x in packed.pinned_ids if x not in not_pinned)
+    classes = {} if cls is None else {cls.class_id: PackedClass(*_class_fields(cls))}
+    return msgspec.msgpack.encode(PackedTasks([packed], classes))
 
 
 def _legacy_options(task: PackedTask) -> TaskOptions:
@@ -196,31 +160,33 @@ def unpack(data: bytes) -> PackedTasks:
     return msgspec.msgpack.decode(data, type=PackedTasks)
 
 
-def make_classes(packed: PackedTasks, dispatcher: TaskDispatcher) -> dict[int, ClassQueue]:
-    """The successor's scheduling classes, by their former ids."""
-    classes = {}
-    for class_id, each in packed.classes.items():
-        cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
-        for name in PackedClass.__struct_fields__:
-            setattr(cls, name, getattr(each, name))
-    return classes
-
-
 def make_tasks(
-    packed: PackedTasks, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
+    packed: PackedTasks,
+    dispatcher: TaskDispatcher,
+    use_group: Callable[[ClassQueue], object],
+    actor: Callable[[bytes, str], ActorCalls],
 ) -> Iterable[LineageEntry]:
-    """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
-    functions: dict[tuple[bytes, str, str], FunctionInfo] = {}
+    """Recreates tasks and their classes in this process. `use_group` gets each class that needs a placement group, and
+    `actor(actor_id, class_name)` returns an actor's call queue."""
+
+    @cache
+    def make_class(class_id: int) -> ClassQueue:
+        former = packed.classes[class_id]
+        cls = dispatcher.class_for(("former", class_id), former.resources, former.name, former.retriable)
+        for name in PackedClass.__struct_fields__:
+            setattr(cls, name, getattr(former, name))
+        if cls.group:
+            use_group(cls)
+        return cls
+
+    make_function = cache(FunctionInfo)
     shared_options: dict[TaskOptions, TaskOptions] = {}
     for each in packed.tasks:
         options = _legacy_options(each) if each.options is None else each.options
-        function = each.function.function_id, each.function.own_name, options.name
-        if function not in functions:
-            functions[function] = FunctionInfo(*function)
         task = TaskRecord(
-            function=functions[function],
+            function=make_function(each.function.function_id, each.function.own_name, options.name),
             options=shared_options.setdefault(options, options),
-            cls=classes[each.class_id] if each.class_id is not None else None,
+            cls=make_class(each.class_id) if each.class_id is not None else None,
             actor=actor(*each.actor) if each.actor is not None else None,
             **{name: getattr(each, name) for name in RECORD_FIELDS},
         )

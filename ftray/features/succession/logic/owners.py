@@ -1,7 +1,8 @@
 """Decides whether, where and when an owner that has exited or crashed gets a successor.
 
-Role: pure, with one entry for each owner (`phases.py`). An exiting process sends a snapshot; a crashed one has left
-records (`replication.py`). Its node passes either to a new worker with the same id. A draining node delegates that.
+Role: pure, with one entry for each owner (`phases.py`). An exiting process sends its final records; a crashed one has
+left earlier ones (`replication.py`). Its node passes them to a new worker with the same id. A draining node delegates
+that.
 
     process ──TransferOwnership──► its node (──StartSuccessor──► another node) ──BecomeSuccessor──► a new worker
     with its id, which answers SuccessorReady
@@ -262,7 +263,7 @@ class Owners:
 
     # --- a process of this node ends ---------------------------------------------------------------------------------
 
-    def on_snapshot(self, worker_id: bytes, start: Start, message: TransferOwnership, job_ended: bool) -> None:
+    def on_exit(self, worker_id: bytes, start: Start, message: TransferOwnership, job_ended: bool) -> None:
         """A driver or worker is about to exit. It may itself be a successor."""
         if message.unfinished and not job_ended and worker_id in self._records.own:
             return  # only a successor that starts from the records runs its tasks again
@@ -294,7 +295,7 @@ class Owners:
         failures = failed.failures + 1 if failed is not None else 0
         if failures >= STARTS_MAX:
             return False
-        if records is None:  # Those of a draining node may still be on their way. The snapshot is still valid.
+        if records is None:  # Those of a draining node may still be on their way. The final ones are still valid.
             if failed is not None:
                 self._wait(worker_id, failed._replace(failures=failures))
             return failed is not None

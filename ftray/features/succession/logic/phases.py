@@ -13,7 +13,7 @@ class OwnerPhase(enum.Enum):
     ORIGINAL = enum.auto()
     """No successor is known."""
     EXITING = enum.auto()
-    """The owner has sent its snapshot, and is still connected."""
+    """The owner has sent its final records, and is still connected."""
     WAITING = enum.auto()
     """The owner's process has ended. The successor waits for that to be reaped, for a node, or to be needed."""
     STARTING = enum.auto()
@@ -37,7 +37,7 @@ HERE: Final = (EXITING, WAITING, STARTING, SERVING)
 _FENCE = {FENCED: "node fenced"}
 TRANSITIONS: Final[dict[OwnerPhase, dict[OwnerPhase, str]]] = {
     ORIGINAL: {
-        EXITING: "snapshot",
+        EXITING: "final records",
         WAITING: "crash, takeover or request",
         REMOTE: "announced or claimed",
         GONE: "ended, with nothing held",
@@ -46,7 +46,7 @@ TRANSITIONS: Final[dict[OwnerPhase, dict[OwnerPhase, str]]] = {
     EXITING: {WAITING: "link closed", **_FENCE},
     WAITING: {STARTING: "forked", DELEGATED: "draining", GONE: "not needed, or no node left", **_FENCE},
     STARTING: {SERVING: "ready", WAITING: "died", GONE: "keeps dying", **_FENCE},
-    SERVING: {EXITING: "snapshot", WAITING: "crash", GONE: "ended, with nothing held", **_FENCE},
+    SERVING: {EXITING: "final records", WAITING: "crash", GONE: "ended, with nothing held", **_FENCE},
     DELEGATED: {REMOTE: "confirmed or claimed", WAITING: "its host died", GONE: "reported dead, or lost", **_FENCE},
     REMOTE: {WAITING: "request", ORIGINAL: "its node died", GONE: "reported dead"},
     FENCED: {REMOTE: "taken over", WAITING: "request", ORIGINAL: "left to another node", GONE: "not taken over"},

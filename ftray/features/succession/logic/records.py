@@ -1,6 +1,6 @@
 """The records of owners as raylets keep them, and a node's copies of other nodes' records.
 
-Role: pure. Their contents are opaque here; `escape_log.py` has the format, and `replication.py` is the sender.
+Role: pure. Their contents are opaque here; `record_format.py` has the format, and `replication.py` is the sender.
 """
 
 from __future__ import annotations

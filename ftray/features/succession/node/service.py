@@ -184,11 +184,11 @@ class Succession:
     def on_records(self, client: Client, message: RecordObjects) -> None:
         self.handle(self.logic.records.on_record, client.worker_id, client.job_id, client.generation, message)
 
-    def on_snapshot(self, client: Client, message: TransferOwnership, payload: bytes) -> None:
+    def on_exit(self, client: Client, message: TransferOwnership, payload: bytes) -> None:
         job = self._clients.jobs.get(client.job_id)
         job_ended = client.driver or (job is not None and job.ended)
         start = Start(payload, client.generation, False, False, client.job_id)
-        self.handle(self.owners.on_snapshot, client.worker_id, start, message, job_ended)
+        self.handle(self.owners.on_exit, client.worker_id, start, message, job_ended)
 
     def on_client_gone(self, client: Client) -> bool:
         """Returns whether it gets a successor."""

@@ -1,7 +1,8 @@
-"""Makes the snapshot of an owner that exits while others hold its objects, and restores an owner in its successor.
+"""Writes the final records of an owner that exits while others hold its objects, and restores it in its successor.
 
-Role: shell around `succession/logic/snapshot.py`. The successor is a new worker with the same id. It restores exited
-and crashed owners in the same way, and stays until none of its objects is held (`worker/execution/owned_state.py`).
+Role: shell around `succession/logic/record_format.py`. The successor is a new worker with the same id. It restores
+exited and crashed owners in the same way, and stays until none of its objects is held
+(`worker/execution/owned_state.py`).
 
 Rules:
 - Unfinished tasks are not transferred. Workers wait for them first. Actors wait for those that others hold, unless
@@ -15,33 +16,34 @@ Rejected: a successor inside a process that runs other work (it would have two i
 
 from __future__ import annotations
 
-import io
-import pickle
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 
-import msgspec
-
-from ftray.base.serialization.errors import error_payload
 from ftray.base.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
 from ftray.base.wire.reactor import Link
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.features.durable.caller.keeping import Keepers
-from ftray.features.succession.logic.escape_log import read_records
 from ftray.features.succession.logic.generations import attempts_skipped
-from ftray.features.succession.logic.lineage_transfer import PackedLineage, make_classes, make_tasks, pack
-from ftray.features.succession.logic.snapshot import (
-    OwnerSnapshot,
-    export_references,
+from ftray.features.succession.logic.lineage_transfer import PackedTasks, make_tasks
+from ftray.features.succession.logic.record_format import (
+    CreatedActor,
+    Exit,
+    ObjectRecord,
+    OwnerRecords,
+    encode_record,
+    final_record,
+    final_records,
+    read_records,
     release_own_references,
+    repair,
     restore_objects,
 )
 from ftray.features.succession.worker.escapes import EXIT_WAIT_S, Escapes
 from ftray.features.succession.worker.successor import Successor
 from ftray.gcs.state.tables import ActorRecord
 from ftray.owner.lineage.reconstruction import Reconstruction
-from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING, Resolution
+from ftray.owner.references.objects import FAILED, IN_STORE, PENDING
 from ftray.owner.references.table import Entry
 from ftray.owner.shell.objects.copies import ObjectCopies
 from ftray.owner.shell.rpc.function_table import FunctionTable
@@ -55,9 +57,6 @@ from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.tasks.dispatch import TaskDispatcher
-
-InheritedActors = dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
-"""As `OwnerSnapshot.actors`."""
 
 
 class OwnershipTransfer:
@@ -111,7 +110,6 @@ class OwnershipTransfer:
 
     def _send_state(self, link: Link, callers: list[PeerHello], keeps_pins: bool) -> None:
         actors = self._inherited_actors()
-        lineage = self._reconstruction.lineage
         functions = self._lineage_functions()
         self._refund_unfinished_tasks()
         lost_nodes = self._recovery.prepare_transfer(
@@ -123,62 +121,58 @@ class OwnershipTransfer:
         self._send_frees()  # the successor will not know these objects
         may_restart = self._actors.creation.may_restart_detached()
         borrowers = sorted(self._runtime.table.borrowers())
-        pinned = tuple(x for x, entry in self._runtime.entries.items() if entry.pinned)
-        if not (borrowers or may_restart or pinned):
+        if not (borrowers or may_restart or any(entry.pinned for entry in self._runtime.entries.values())):
             self._escapes.discard()
             return
         self._runtime.reactor.flush_dirty()
-        state = self._snapshot(callers, borrowers, actors, pinned)
+        objects = {x: self._final_record(x, entry) for x, entry in self._runtime.entries.items()}
+        state = self._exit_state(callers, borrowers, lost_nodes)
         self._peers.leave()
-        unseen = tuple(x for x in lineage.tasks if self._reconstruction.uses.is_unseen(x, lineage.tasks))
         self._escapes.stop()
-        packed = pack(lineage, functions, lost_nodes, self._copies.states(), unseen)
-        link.send(TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)), pickle.dumps(state, 5) + packed)
+        lineage, uses = self._reconstruction.lineage, self._reconstruction.uses
+        records = final_records(objects, lineage, uses, self._lineage_functions(), actors, state)
+        link.send(TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)), encode_record(records))
 
-    def _inherited_actors(self) -> InheritedActors:
+    def _inherited_actors(self) -> dict[bytes, CreatedActor]:
         creation = self._actors.creation
         ends = creation.owned if self._runtime.is_driver else set()  # a driver's own actors end with it
         return {
-            actor_id: (calls.name, actor_id in creation.owned, creation.holds.get(actor_id, ()))
+            actor_id: CreatedActor(calls.name, creation.holds.get(actor_id, ()), actor_id in creation.owned)
             for actor_id, calls in self._actors.calls.items()
             if (actor_id in creation.owned or actor_id in creation.holds) and actor_id not in ends
         }
 
-    def _inherited_references(self, actors: InheritedActors, unfinished: list[bytes]) -> Counter[bytes]:
+    def _inherited_references(self, actors: dict[bytes, CreatedActor], unfinished: list[bytes]) -> Counter[bytes]:
         """The references that the successor holds in place of this process, with their counts."""
-        held = Counter(x for _, _, holds in actors.values() for x in holds) + self._escapes.unreleased
+        held = Counter(x for actor in actors.values() for x in actor.holds) + self._escapes.unreleased
         for task_id in unfinished:  # the successor runs them again
             if (task := self._escapes.unfinished(task_id)) is not None:
                 held.update(task.pinned_ids)
         held.update(x for found in self._reconstruction.lineage.tasks.values() for x in found.task.pinned_ids)
         return held
 
-    def _snapshot(
-        self, callers: list[PeerHello], borrowers: list[bytes], actors: InheritedActors, pinned: tuple[bytes, ...]
-    ) -> OwnerSnapshot:
+    def _final_record(self, object_id: bytes, entry: Entry) -> ObjectRecord:
+        error = entry.value if entry.state is FAILED else None
+        if entry.state is PENDING and entry.owner is None:  # nothing will make it now
+            owner = self._runtime.worker_id.hex()
+            error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=owner)
+        record = final_record(entry, None if error is None else self._escapes.packed_error(error))
+        record.copies, record.copy_nodes = self._copies.state_of(object_id) or (0, ())
+        record.evicted = self._reconstruction.lineage.was_evicted(object_id)
+        return record
+
+    def _exit_state(self, callers: list[PeerHello], borrowers: list[bytes], lost_nodes: dict[bytes, str]) -> Exit:
         addresses = self._liveness.detector.addresses()  # of borrowers whose links have broken
         for peer in (*callers, *(each.peer for each in self._peers.incoming.values())):
             addresses[peer.worker_id] = peer.endpoint, peer.node_id
-        values: dict[bytes, Resolution] = {}
-        errors = {}
-        for object_id, entry in self._runtime.entries.items():
-            if entry.state is IN_STORE:
-                values[object_id] = entry.value
-            elif entry.state is INLINE:
-                values[object_id] = bytes(entry.value)
-            elif entry.state is FAILED or entry.owner is None:
-                errors[object_id] = self._error(object_id, entry)
-        return OwnerSnapshot(
-            export_references(self._runtime.table),
-            values,
-            errors,
+        return Exit(
+            self._runtime.table.handoffs,
             {
                 worker_id: (channel.endpoint, [encode(message) for message in channel.outbox.to_resend()])
                 for worker_id, channel in self._peers.outgoing.items()
             },
             {x: addresses[x] for x in borrowers if x in addresses},
-            actors,
-            pinned,
+            lost_nodes,
         )
 
     def _unfinished_tasks(self) -> list[bytes]:
@@ -203,30 +197,21 @@ class OwnershipTransfer:
         ids = {found.task.function.function_id for found in self._reconstruction.lineage.tasks.values()}
         return {x: data for x in ids if (data := self._functions.recent.get(x)) is not None}
 
-    def _restore_lineage(self, packed: PackedLineage, start: BecomeSuccessor) -> None:
-        classes = make_classes(packed, self._dispatcher)
-        for cls in classes.values():
-            if cls.group:
-                self._groups.use(cls)
-        self._functions.inherit(packed.functions)
-        self._reconstruction.references.restore(make_tasks(packed, classes, self._actors.watch))
-        self._reconstruction.lineage.note_evicted(packed.evicted)
-        self._reconstruction.uses.inherit(set(packed.unseen))
-        for node_id, why in packed.lost_nodes.items():
+    def _restore_lineage(self, records: OwnerRecords, start: BecomeSuccessor) -> None:
+        self._functions.inherit(records.functions)
+        packed = PackedTasks(list(records.tasks.values()), records.classes)
+        tasks = make_tasks(packed, self._dispatcher, self._groups.use, self._actors.watch)
+        self._reconstruction.references.restore(tasks)
+        self._reconstruction.lineage.note_evicted(x[:16] for x, record in records.objects.items() if record.evicted)
+        self._reconstruction.uses.inherit(records.unseen)
+        for node_id, why in records.exit.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
         self._reconstruction.on_inherited(
             frozenset(start.intact_nodes), start.dead_nodes, self._runtime.reactor.now_ms()
         )
-        for object_id, state in packed.copies.items():
-            self._copies.adopt(object_id, *state)
-
-    def _error(self, object_id: bytes, entry: Entry) -> bytes:
-        """The packed error of an object that has failed, or that nothing will make now."""
-        error = entry.value
-        if entry.state is PENDING:
-            owner = self._runtime.worker_id.hex()
-            error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=owner)
-        return error_payload(error) if isinstance(error, BaseException) else bytes(error)
+        for object_id, record in records.objects.items():
+            if record.copies:
+                self._copies.adopt(object_id, record.copies, record.copy_nodes)
 
     def restore(self, message: BecomeSuccessor, payload: bytes) -> None:
         """Makes this new worker the successor of an exited or crashed process. Under the runtime's lock."""
@@ -234,33 +219,35 @@ class OwnershipTransfer:
         runtime.generation = message.generation
         self._peers.absent = False
         self._peers.is_successor = True
-        snapshot, lineage = _read(runtime.worker_id, message, payload)
-        restore_objects(runtime.table, runtime.states, snapshot)
+        records = read_records(payload)
+        if message.crashed:
+            repair(records, runtime.worker_id, message.killed, attempts_skipped(message.generation))
+        restore_objects(runtime.table, runtime.states, records)
         runtime.successor = Successor(
             runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
         )
         self._recovery.enable()
         own = (x for x, entry in runtime.entries.items() if entry.owner is None and entry.state in (PENDING, IN_STORE))
         self._reconstruction.moved.update(own)  # their copies may be anywhere
-        self._restore_lineage(lineage, message)
-        self._restore_actors(snapshot)
-        self._reconnect(snapshot)
-        self._escapes.record_all((x, name, holds) for x, (name, owned, holds) in snapshot.actors.items() if not owned)
+        self._restore_lineage(records, message)
+        self._restore_actors(records.actors)
+        self._reconnect(records.exit)
+        self._escapes.record_all((x, a.class_name, a.holds) for x, a in records.actors.items() if not a.is_owned)
         if any(entry.contains for entry in runtime.entries.values()):
             runtime.tick_soon()  # It may have containers to trim.
         self._raylet.send(SuccessorReady())
         runtime.flush()
 
-    def _restore_actors(self, snapshot: OwnerSnapshot) -> None:
+    def _restore_actors(self, created: dict[bytes, CreatedActor]) -> None:
         actors = self._actors
         entries = self._runtime.entries
-        for actor_id, (name, owned, holds) in snapshot.actors.items():
-            calls = actors.watch(actor_id, name)
+        for actor_id, actor in created.items():
+            calls = actors.watch(actor_id, actor.class_name)
             calls.unowned = calls.handle_id not in entries
-            if owned:
+            if actor.is_owned:
                 actors.creation.owned.add(actor_id)
-            if holds:
-                actors.creation.holds[actor_id] = holds
+            if actor.holds:
+                actors.creation.holds[actor_id] = actor.holds
         for actor_id, calls in list(actors.calls.items()):
             if calls.handle_id not in entries:
                 self._gcs.actor(actor_id, partial(self._end_if_never_created, actor_id))
@@ -271,10 +258,10 @@ class OwnershipTransfer:
             self._actors.mark_dead(actor_id, ActorDiedError("its creator died first", actor_id=actor_id.hex()))
             self._runtime.flush()
 
-    def _reconnect(self, snapshot: OwnerSnapshot) -> None:
+    def _reconnect(self, state: Exit) -> None:
         peers = self._peers
         table = self._runtime.table
-        for worker_id, (endpoint, unacknowledged) in snapshot.channels.items():
+        for worker_id, (endpoint, unacknowledged) in state.channels.items():
             if unacknowledged or table.registering(worker_id):
                 channel = peers.outgoing[worker_id] = PeerChannel(worker_id, endpoint)
                 channel.outbox.restore(deque(decode(message) for message in unacknowledged))
@@ -283,16 +270,8 @@ class OwnershipTransfer:
             if worker_id in self._keepers:
                 self._keepers.adopt(worker_id)
                 continue
-            endpoint, node_id = snapshot.borrowers.get(worker_id, ("", b""))
-            endpoint = endpoint or snapshot.channels.get(worker_id, ("",))[0]
+            endpoint, node_id = state.addresses.get(worker_id, ("", b""))
+            endpoint = endpoint or state.channels.get(worker_id, ("",))[0]
             if endpoint:
                 peers.link_to(worker_id, endpoint)  # a borrower that considers this process dead reports that
             self._liveness.lost(worker_id, endpoint, "its connection to the previous owner process has closed", node_id)
-
-
-def _read(worker_id: bytes, message: BecomeSuccessor, payload: bytes) -> tuple[OwnerSnapshot, PackedLineage]:
-    if message.crashed:
-        records = msgspec.msgpack.decode(payload, type=dict[bytes, bytes])
-        return read_records(worker_id, records, message.killed, attempts_skipped(message.generation))
-    stream = io.BytesIO(payload)
-    return pickle.load(stream), msgspec.msgpack.decode(stream.read(), type=PackedLineage)

@@ -176,10 +176,6 @@ class ObjectCopies:
         kept = self.of(object_id)
         return None if kept is None else (kept.count, kept.nodes)
 
-    def states(self) -> dict[bytes, tuple[int, tuple[bytes, ...]]]:
-        """`state_of` for all objects that have one."""
-        return {x: state for x in map(object_id_of, self.kept) if (state := self.state_of(x)) is not None}
-
     def adopt(self, object_id: bytes, count: int, nodes: Sequence[bytes]) -> None:
         """A successor takes over a stored object. Its location and `nodes` may be out of date."""
         location = self._runtime.states.location(object_id)

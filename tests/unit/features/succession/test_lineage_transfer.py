@@ -8,7 +8,7 @@ from support.task_options import FIELDS, options_with
 
 from ftray.base.wire.placement import Where
 from ftray.base.wire.task_messages import TaskOptions
-from ftray.features.succession.logic.lineage_transfer import RECORD_FIELDS, make_classes, make_tasks, pack_tasks, unpack
+from ftray.features.succession.logic.lineage_transfer import RECORD_FIELDS, PackedTasks, make_tasks, pack_task, unpack
 from ftray.owner.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
@@ -57,14 +57,17 @@ RUN_STATE = {
 
 
 def encode(*tasks):
-    return msgspec.msgpack.encode(pack_tasks(LineageEntry(task.task_id, task, 600, (), ALL_RETURNS) for task in tasks))
+    parts = [unpack(pack_task(LineageEntry(task.task_id, task, 600, (), ALL_RETURNS))) for task in tasks]
+    classes = {class_id: cls for part in parts for class_id, cls in part.classes.items()}
+    return msgspec.msgpack.encode(PackedTasks([part.tasks[0] for part in parts], classes))
 
 
 def decode(data):
     table = TaskTable()
-    packed = unpack(data)
-    classes = make_classes(packed, TaskDispatcher(table, 256, 64, 4_000.0))
-    entries = make_tasks(packed, classes, lambda actor_id, name: ActorCalls(table, actor_id, name, b"handle"))
+    dispatcher = TaskDispatcher(table, 256, 64, 4_000.0)
+    entries = make_tasks(
+        unpack(data), dispatcher, lambda cls: None, lambda *actor: ActorCalls(table, *actor, b"handle")
+    )
     return [entry.task for entry in entries]
 
 
