@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-SHIPPED = Path(__file__).resolve().parents[2] / "chaos"
+from ftray.base.origins import FTRAY_FOLDER
+
+SHIPPED = Path(FTRAY_FOLDER).resolve().parent / "chaos"
 """The shipped suites and workloads. The directory is next to `ftray` in a checkout and in an installed wheel. It is
 located by path, because `import chaos` may find a user's module."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import ftray
+from ftray.base.origins import FTRAY_FOLDER
 
 
 class AliasDistribution(Distribution):
@@ -16,4 +17,4 @@ class AliasDistribution(Distribution):
         return f"Metadata-Version: 2.1\nName: ray\nVersion: {ftray.__version__}\nSummary: An alias of ftray\n"
 
     def locate_file(self, path: Any) -> Any:
-        return Path(__file__).parents[2] / path
+        return Path(FTRAY_FOLDER).parent / path

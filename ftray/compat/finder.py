@@ -22,6 +22,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 import ftray
 from ftray.base.import_lock import ImportLockReleased
+from ftray.base.origins import FTRAY_FOLDER
 from ftray.compat.patches import PATCHES
 
 TYPE_CHECKING = False
@@ -36,13 +37,12 @@ SUBSTITUTES = {
     "ray._private.ray_constants": "ftray.compat.substitutes.ray_constants",
     "ray.util.timer": "ftray.compat.substitutes.timer",
 }
-_FTRAY_FOLDER = os.path.dirname(os.path.abspath(ftray.__file__))
-_RAY_ONLY_FOLDER = os.path.join(_FTRAY_FOLDER, "compat", "ray_only")
+_RAY_ONLY_FOLDER = os.path.join(FTRAY_FOLDER, "compat", "ray_only")
 _RAY_ONLY_NAMES = {"ftray"}.union(
     name.removesuffix(".py") for _, folders, files in os.walk(_RAY_ONLY_FOLDER) for name in (*folders, *files)
 )
 _TOP_NAMES = {
-    folder: {name.removesuffix(".py") for name in os.listdir(folder)} for folder in (_FTRAY_FOLDER, _RAY_ONLY_FOLDER)
+    folder: {name.removesuffix(".py") for name in os.listdir(folder)} for folder in (FTRAY_FOLDER, _RAY_ONLY_FOLDER)
 }
 
 
@@ -137,7 +137,7 @@ def _add_lookup(module: ModuleType, suffix: str, additions: str | None) -> None:
             missing = error
         if name == "__path__":  # Every `from ... import` of a plain module asks for it.
             raise missing
-        if name.isidentifier() and _file_of(_FTRAY_FOLDER, f"{suffix}.{name}") is not None:
+        if name.isidentifier() and _file_of(FTRAY_FOLDER, f"{suffix}.{name}") is not None:
             # `from ftray.worker import core` looks here first. The additions may import the module that runs it.
             return import_module(f"ftray{suffix}.{name}")
         if additions is not None and name != "__all__":
@@ -164,7 +164,7 @@ class _RayOnlyPackage(_SameModule):
 def _find(name: str) -> ModuleSpec | None:
     """The spec of `ray` or one of its submodules."""
     suffix = name.removeprefix("ray")
-    if file := _file_of(_FTRAY_FOLDER, suffix):
+    if file := _file_of(FTRAY_FOLDER, suffix):
         return _second_name(name, "ftray" + suffix, file)
     if file := _file_of(_RAY_ONLY_FOLDER, suffix):
         spec = _second_name(name, RAY_ONLY + suffix, file)

@@ -9,13 +9,12 @@ Rejected: reloading modules in the workers (it leaves old classes and names behi
 from __future__ import annotations
 
 import gc
-import os
 import sys
-import sysconfig
 from typing import Any
 
 from ftray.api.calls.typed import Runs
 from ftray.base import system
+from ftray.base.origins import file_of, is_users_file
 from ftray.driver.local.core import LocalCore
 from ftray.driver.project_sending import send_project_again
 from ftray.exceptions import FtrayError
@@ -24,10 +23,6 @@ from ftray.runtime_env import decode, encode, merge
 
 RELOADS_VARIABLE = "FTRAY_RELOADS"
 NAMES_MAX = 5
-_INSTALLED = (
-    *(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")),
-    os.path.dirname(os.path.dirname(__file__)) + os.sep,
-)
 
 
 class EditedModules:
@@ -41,11 +36,8 @@ class EditedModules:
     def note_imports(self) -> None:
         for name in sorted(sys.modules.copy().keys() - self._seen):
             self._seen.add(name)
-            try:
-                path = object.__getattribute__(sys.modules[name], "__dict__").get("__file__")  # It may load lazily.
-            except (AttributeError, KeyError):
-                continue
-            if isinstance(path, str) and path.endswith(".py") and not path.startswith(_INSTALLED):
+            path = file_of(sys.modules.get(name))
+            if path.endswith(".py") and is_users_file(path):
                 self._files[name] = path, _stamp(path)
 
     def take_edited(self) -> list[str]:

@@ -12,11 +12,11 @@ import contextlib
 import io
 import os
 import pickle
-import sysconfig
 from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
+from ftray.base.origins import is_users_file
 from ftray.base.serialization.codec import deserialize_args
 from ftray.exceptions import FtrayError
 from ftray.features.durable.log.records import DurableLog
@@ -149,5 +149,4 @@ def _checked(found: Any, strict: bool) -> Any:
     code = getattr(getattr(found, "__setstate__", None), "__code__", None)
     if not strict or not isinstance(found, type) or code is None:
         return found
-    is_library = "site-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
-    return found if is_library else _stand_in(found.__name__)
+    return _stand_in(found.__name__) if is_users_file(code.co_filename) else found

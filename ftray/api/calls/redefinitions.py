@@ -17,7 +17,6 @@ import logging
 import sys
 from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from operator import is_
@@ -27,15 +26,11 @@ from weakref import WeakSet
 
 from ftray.base import system
 from ftray.base.config import Config
+from ftray.base.origins import namespace_of
+from ftray.base.serialization.instructions import names_changed_by, reads_to_fill, uses_of_globals
 from ftray.base.serialization.pickler import is_ndarray, registered
 from ftray.base.serialization.places import UNBOUND, space_of
-from ftray.base.serialization.reached_code import (
-    is_of_library,
-    is_sent_by_value,
-    names_changed_by,
-    reads_to_fill,
-    uses_of_globals,
-)
+from ftray.base.serialization.reached_code import CACHED_FUNCTION, WRAPPED, is_of_library, is_sent_by_value
 
 log = logging.getLogger("ftray.worker")
 
@@ -50,7 +45,6 @@ take quadratic time."""
 _WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
 _IMMUTABLE_TYPE = 1 << 8
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
-_CACHED_FUNCTION = type(functools.cache(len))
 _PLAIN_WRAPPERS = frozenset((SimpleNamespace, ChainMap, UserDict, UserList))
 
 
@@ -187,7 +181,7 @@ class Watch:
         caches = {
             key: each
             for key, each in self.variables.items()
-            if type(each.value) is _CACHED_FUNCTION or (not filled.isdisjoint(each.names) and _is_vacant(each.value))
+            if type(each.value) is CACHED_FUNCTION or (not filled.isdisjoint(each.names) and _is_vacant(each.value))
         }
         changed = self._changed_since(old).keys() if caches else ()
         return any(self._sources_of(each).keys() & changed for key, each in caches.items() if key not in changed)
@@ -370,9 +364,7 @@ def keys_of(holder: Any) -> list[Any]:
     """The keys of a dict, or the names of an instance's attributes and slots."""
     if type(holder) is dict:
         return list(holder)
-    names = []
-    with suppress(AttributeError):
-        names = list(object.__getattribute__(holder, "__dict__"))
+    names = list(namespace_of(holder))
     for base in type(holder).__mro__:
         if "__slots__" in vars(base):
             members = list(vars(base).items())
@@ -443,18 +435,11 @@ def _wrapped_by(value: Any) -> list[Any] | None:
     kind = type(value)
     if kind is MethodType:
         return [value.__func__, value.__self__]
-    if kind is staticmethod or kind is classmethod:
-        return [value.__func__]
     if kind is functools.partial:
         return [value.func, *value.args, *value.keywords.values()]
-    if kind is functools.cached_property:
-        return [value.func]
-    if kind is property:
-        return [value.fget, value.fset, value.fdel]
-    if callable(value):
-        with suppress(AttributeError, KeyError):
-            return [object.__getattribute__(value, "__dict__")["__wrapped__"]]
-    return None
+    if kind in WRAPPED:
+        return [getattr(value, name, None) for name in WRAPPED[kind]]
+    return [namespace_of(value)["__wrapped__"]] if callable(value) and "__wrapped__" in namespace_of(value) else None
 
 
 # --- notebooks --------------------------------------------------------------------------------------------------------

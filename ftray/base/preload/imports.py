@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.origins import file_of
 from ftray.base.preload.libraries import (
     IGNORED_VARIABLES,
     PRELOADED,
@@ -384,8 +385,7 @@ class _Revealer:
 
 def is_installed_module(name: str) -> bool:
     """Whether a module has been imported, from a folder of installed packages."""
-    path = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
-    return isinstance(path, str) and is_installed(path.rpartition(f"/{package_of(name)}/")[0])
+    return is_installed(file_of(sys.modules.get(name)).rpartition(f"/{package_of(name)}/")[0])
 
 
 def listing(folder: str) -> frozenset[str]:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ftray.base.origins import INSTALLATION_FOLDERS
+
 _THREADS = ("OMP_", "GOMP_", "KMP_", "OPENBLAS_", "GOTO_", "MKL_", "BLIS_", "VECLIB_", "NUMEXPR_")
 _DEVICES = ("CUDA_", "NCCL_", "HIP_", "ROCR_", "HSA_")
 
@@ -77,7 +79,7 @@ def library_of(module: str) -> Library | None:
 
 def is_installed(folder: str) -> bool:
     """Whether an entry of the import path is one into which packages are installed."""
-    return folder.rstrip("/").endswith(("/site-packages", "/dist-packages"))
+    return folder.rstrip("/").rpartition("/")[2] in INSTALLATION_FOLDERS
 
 
 def is_vetted(package: str) -> bool:

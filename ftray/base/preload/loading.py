@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from typing import Any
 
+from ftray.base.origins import STANDARD_FOLDER, file_of
 from ftray.base.preload.imports import Image, Package, file_stamp, listing
 from ftray.base.preload.libraries import UNSAFE, is_installed, is_vetted, package_of
 from ftray.base.preload.loggers import HiddenLogger, show_loggers
@@ -56,8 +57,7 @@ class Loader:
     variables of its workers, and `named` the modules in its `preload`."""
 
     def __init__(self, paths: Sequence[str], environ: Mapping[str, str], named: Sequence[str]) -> None:
-        library = os.path.dirname(os.__file__)
-        own = [path for path in sys.path if is_installed(path) or path.startswith(library)]
+        own = [path for path in sys.path if is_installed(path) or f"{path}/".startswith(STANDARD_FOLDER)]
         first = [path for path in own if not is_installed(path) or INSTALLED_FOLDER.search(path)]
         self.image = Image(tuple(dict.fromkeys([*first, *paths, *own])), dict(environ))
         self.image.listings = self.image.read_listings()
@@ -94,8 +94,7 @@ class Loader:
                 if error:
                     skipped[module] = error
                 self._package(package_of(module)).needs.update(map(package_of, new))
-        files = [getattr(x, "__dict__", {}).get("__file__") for x in self._all_modules() if x is not None]
-        existing = [path for path in files if isinstance(path, str) and os.path.isabs(path) and os.path.exists(path)]
+        existing = [path for path in map(file_of, self._all_modules()) if os.path.isabs(path) and os.path.exists(path)]
         self.image.files = b"\0".join(map(os.fsencode, existing))
         self.image.stamps = self.image.read_stamps()
         return skipped
@@ -122,8 +121,8 @@ class Loader:
     def _misplaced(self, names: set[str]) -> str:
         folders = tuple(os.path.join(path, "") for path in self.image.path)
         for package in sorted(set(map(package_of, names)) - self._visible):
-            path = getattr(sys.modules.get(package), "__dict__", {}).get("__file__")
-            if isinstance(path, str) and not path.startswith(folders):
+            path = file_of(sys.modules.get(package))
+            if path and not path.startswith(folders):
                 return f"it imports {path}, which is not installed"
         return ""
 

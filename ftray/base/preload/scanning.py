@@ -21,6 +21,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from ftray.base.inert_pickles import Inert, InertUnpickler
+from ftray.base.origins import is_users_file
 from ftray.base.preload.libraries import PRELOADED, package_of
 
 ANY = ""
@@ -36,11 +37,6 @@ _SETUP_STEPS = ("EXTENDED_ARG", "PUSH_NULL", "LOAD_FAST_AND_CLEAR", "SWAP")
 _IMPORT_SHIFT = 2 if sys.version_info >= (3, 15) else 0
 """The low bits of the argument say whether the import is lazy."""
 _NOT_USERS = frozenset((*sys.stdlib_module_names, *PRELOADED, "__main__", "cloudpickle", "ftray"))
-_OTHERS = (
-    os.path.join(os.path.dirname(os.__file__), ""),
-    os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
-    "<frozen",
-)
 
 
 class Step(NamedTuple):
@@ -97,7 +93,7 @@ class Scan:
         """Whether a word that the code may load by name is a module of the user's."""
         words = [word for word in self.mentioned() - _NOT_USERS if word.isidentifier()]
         specs = map(PathFinder.find_spec, words)
-        return len(words) > WORDS_MAX or any(spec is not None and _is_users(spec.origin or "") for spec in specs)
+        return len(words) > WORDS_MAX or any(spec is not None and is_users_file(spec.origin or "") for spec in specs)
 
     def mentioned(self) -> set[str]:
         """The words in the code and its arguments that may be the packages that it loads by name."""
@@ -107,7 +103,7 @@ class Scan:
     def _follow(self, step: Step) -> None:
         while self._pending:
             code = self._pending.pop()
-            if not _is_users(code.co_filename) or not self._is_new((code.co_filename, code)):
+            if not is_users_file(code.co_filename) or not self._is_new((code.co_filename, code)):
                 continue
             if len(self._seen) > CODES_MAX:
                 step.variables.add(ANY)
@@ -161,7 +157,7 @@ class Scan:
         with contextlib.suppress(ImportError, SyntaxError, OSError, ValueError, AttributeError):
             for part in name.split("."):
                 spec: Any = PathFinder.find_spec(part, path)
-                if spec is None or (spec.origin is not None and not _is_users(spec.origin)):
+                if spec is None or (spec.origin is not None and not is_users_file(spec.origin)):
                     return
                 if spec.origin is not None and self._is_new(spec.origin) and (code := spec.loader.get_code(part)):
                     yield code
@@ -202,10 +198,6 @@ class _Reader(InertUnpickler):
     def hides_code(self) -> bool:
         """Whether code that uses the variables was out of reach, as in a pickle within this one."""
         return b"\x8c\x07environ" in self._data and not any("environ" in code.co_names for code in self.codes)
-
-
-def _is_users(path: str) -> bool:
-    return not path.startswith(_OTHERS) and "/site-packages/" not in path and "/dist-packages/" not in path
 
 
 def _loaded_names(code: CodeType) -> tuple[str, ...]:

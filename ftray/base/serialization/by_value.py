@@ -50,6 +50,8 @@ from ftray.base.serialization.class_skeletons import (
     struct_annotations,
 )
 from ftray.base.serialization.deferred_names import annotations_of
+from ftray.base.serialization.instructions import codes_of
+from ftray.base.serialization.reached_code import closure_values
 from ftray.base.serialization.reductions import PROTOCOL
 from ftray.base.serialization.sources import learn, source_of
 from ftray.base.wire.user_signals import raised_by_handler
@@ -138,7 +140,7 @@ def _add_for_inner_code(function: FunctionType, slots: dict[str, Any]) -> None:
     for name in inner.read:
         if name in function.__globals__ and name not in variables:
             variables[name] = function.__globals__[name]
-    used = [*variables.values(), *map(cloudpickle._get_cell_contents, function.__closure__ or ())]
+    used = [*variables.values(), *closure_values(function)]
     # cloudpickle scans all imported modules for each package, so it gets only those of which the code names a module.
     packages = [
         each
@@ -155,14 +157,11 @@ class _InnerCode:
     def __init__(self, code: CodeType) -> None:
         names: dict[str, None] = {}
         read: dict[str, None] = {}
-        ahead = [code]
-        while ahead:
-            each = ahead.pop()
+        for each in codes_of(code):
             names.update(dict.fromkeys(each.co_names))
             if not each.co_flags & inspect.CO_OPTIMIZED:  # the body of a class
                 steps = dis.get_instructions(each)
                 read.update({step.argval: None for step in steps if step.opname in _READS and step.argval[:2] != "__"})
-            ahead += [constant for constant in each.co_consts if type(constant) is CodeType]
         self.co_names = tuple(names)
         self.read = tuple(read)
         """Names that class bodies read, local or global."""

@@ -42,6 +42,7 @@ import msgspec
 from ftray.base.ids import content_hash
 from ftray.base.serialization.arrays import aligned
 from ftray.base.serialization.diagnostics import explain, text_of
+from ftray.base.serialization.instructions import modules_imported_by
 from ftray.base.serialization.package_versions import describe_differences, trailer_for, with_imports
 from ftray.base.serialization.pickler import (
     States,
@@ -55,7 +56,7 @@ from ftray.base.serialization.pickler import (
     registered,
     set_default_ref_loader,
 )
-from ftray.base.serialization.reached_code import functions_of, modules_imported_by
+from ftray.base.serialization.reached_code import Reach, SentCode
 from ftray.base.serialization.reductions import PROTOCOL
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import FtrayError, SerializationError
@@ -615,5 +616,6 @@ def serialize_function(function: Any, using: tuple[BytesIO, ValuePickler] | None
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
         what = f"{'class' if isinstance(function, type) else 'function'} {name}"
         raise explain([(what, function)], error, attempt) from error
-    imported = [module for each in functions_of(function) for module in modules_imported_by(each)]
+    reach = Reach(SentCode(function), [function], with_remote=True)
+    imported = [module for each in reach.functions for module in modules_imported_by(each)]
     return with_imports(data, imported), content_hash(data)

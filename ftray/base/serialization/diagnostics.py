@@ -15,21 +15,21 @@ to a parent).
 from __future__ import annotations
 
 import copyreg
-import dis
 import functools
 import pickle
 import reprlib
 import sys
 from collections.abc import Callable, Iterator
 from itertools import islice
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from ftray.base.serialization.by_value import TABLE
 from ftray.base.serialization.class_skeletons import remedy_for
 from ftray.base.serialization.deferred_names import annotations_of
+from ftray.base.serialization.instructions import uses_of_globals
 from ftray.base.serialization.pickler import registered
-from ftray.base.serialization.sources import codes_of
+from ftray.base.serialization.reached_code import WRAPPED
 from ftray.exceptions import SerializationError
 
 Part = tuple[str, Any]
@@ -205,12 +205,16 @@ def _parts(value: Any) -> Iterator[Part]:
         yield from ((f".{name}", item) for name, item in zip(kind._fields, value))
     elif kind is FunctionType:
         yield from _function_parts(value)
-    elif kind in _WRAPPER_ATTRIBUTES:
-        yield from ((label, getattr(value, name)) for label, name in _WRAPPER_ATTRIBUTES[kind])
+    elif kind is MethodType:
+        yield from ((".__self__", value.__self__), (".__func__", value.__func__))
+    elif kind is CellType:
+        yield "", value.cell_contents
     elif kind is functools.partial:
         yield ".func", value.func
         yield from ((f".args[{i}]", item) for i, item in enumerate(value.args))
         yield from ((f".keywords[{name!r}]", item) for name, item in value.keywords.items())
+    elif kind in WRAPPED and kind is not functools.cached_property:  # That one has a reducer.
+        yield from (("", getattr(value, name)) for name in WRAPPED[kind])
     elif issubclass(kind, type):
         yield from ((f": attribute {name!r}", item) for name, item in vars(value).items() if name not in _OF_CLASSES)
         yield from ((f": base {base.__name__}", base) for base in value.__bases__)
@@ -228,16 +232,6 @@ def _container_parts(value: Any) -> Iterator[Part]:
         yield from ((f": element {_short(item)}", item) for item in value)
 
 
-_CachedFunction = type(functools.lru_cache(parts_of))
-_WRAPPER_ATTRIBUTES: dict[type, list[tuple[str, str]]] = {
-    MethodType: [(".__self__", "__self__"), (".__func__", "__func__")],
-    CellType: [("", "cell_contents")],
-    staticmethod: [("", "__func__")],
-    classmethod: [("", "__func__")],
-    property: [("", "fget"), ("", "fset"), ("", "fdel")],
-    _CachedFunction: [("", "__wrapped__")],
-}
-"""The parts of each type that wraps other objects: how a path shows the part, and the attribute that holds it."""
 _OF_CLASSES = frozenset(("__dict__", "__weakref__", "__doc__", "__module__", "__qualname__", "_abc_impl"))
 
 
@@ -248,7 +242,7 @@ def _function_parts(function: FunctionType) -> Iterator[Part]:
             yield f": closure variable {name!r}", cell.cell_contents
         except ValueError:
             pass  # not assigned yet
-    for name in _global_names(code):
+    for name in dict(uses_of_globals(function)):
         if name in function.__globals__:
             yield f": global {name!r}", function.__globals__[name]
     defaults = function.__defaults__ or ()
@@ -257,12 +251,6 @@ def _function_parts(function: FunctionType) -> Iterator[Part]:
         yield f": default of {name!r}", default
     yield from ((f".{name}", item) for name, item in vars(function).items())
     yield from ((f": annotation of {name!r}", item) for name, item in annotations_of(function).items())
-
-
-def _global_names(code: CodeType) -> dict[str, None]:
-    """Globals that a function uses, those of functions inside it too, in order of use."""
-    steps = (step for each in codes_of(code) for step in dis.get_instructions(each))
-    return dict.fromkeys(step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
 
 
 def _reduced_parts(value: Any) -> Iterator[Part]:

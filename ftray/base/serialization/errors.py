@@ -29,7 +29,7 @@ from itertools import takewhile
 from traceback import FrameSummary, TracebackException
 from typing import Any
 
-from ftray.base import system
+from ftray.base.origins import FTRAY_FOLDER
 from ftray.base.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.base.serialization.package_versions import describe_differences
 from ftray.base.wire.user_signals import raised_by_handler
@@ -44,7 +44,6 @@ FULL_VARIABLE = "FTRAY_FULL_TRACEBACKS"
 _TASK = "task"
 _OTHER = "other"
 _ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
-_OWN_FILES = os.path.dirname(os.path.dirname(os.path.dirname(system.realpath(__file__)))) + "/"
 _LOOPS = re.compile(r".*/(asyncio|trio)/\w+\.py")
 _BARE_FRAME = re.compile(r'^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )', re.MULTILINE)
 """A frame of a traceback without its line of source."""
@@ -190,7 +189,7 @@ def _format(exc: BaseException) -> str:
 
 
 def _is_own(frame: FrameSummary) -> bool:
-    return frame.filename.startswith(_OWN_FILES)
+    return frame.filename.startswith(FTRAY_FOLDER)
 
 
 def _drop_own_frames(captured: TracebackException, exc: BaseException, seen: set[int]) -> None:

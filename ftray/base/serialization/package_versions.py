@@ -23,6 +23,8 @@ from importlib.util import find_spec
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
+from ftray.base.origins import file_of, namespace_of
+
 MAGIC = b"\xffV"
 PACKAGES_MAX = 32
 MODULES_SCANNED_MAX = 64
@@ -156,12 +158,7 @@ def _is_third_party(module: str) -> bool:
 
 
 def _globals_of(module: str) -> dict[str, Any]:
-    """Bypasses the module's own attribute access, which may import or warn."""
-    try:
-        found: dict[str, Any] = object.__getattribute__(sys.modules[module], "__dict__")
-    except (KeyError, AttributeError):
-        return {}
-    return found
+    return namespace_of(sys.modules.get(module))
 
 
 def _package_of(module: str) -> str:
@@ -184,12 +181,10 @@ def _imported_by(module: str) -> frozenset[str]:
 
 def _loaded_version(package: str) -> str:
     """Prefers `__version__`: the package on disk may have been upgraded since it was imported."""
-    variables = _globals_of(package)
-    version = variables.get("__version__")
-    file = variables.get("__file__")
+    version = _globals_of(package).get("__version__")
     if isinstance(version, str) and version:
         return str.__str__(version)
-    return _installed_version(package, file) if isinstance(file, str) else ""
+    return _installed_version(package, file) if (file := file_of(sys.modules.get(package))) else ""
 
 
 # --- installed distributions ------------------------------------------------------------------------------------------

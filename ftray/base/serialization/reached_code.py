@@ -1,149 +1,101 @@
-"""Finds the user's functions that a function or class uses, and the names that their code refers to.
+"""Walks the user's code: finds the functions that a function or class reaches, and the variables of that code.
 
-Role: pure. It follows globals, closures, wrappers and methods, within the main program and the module of the function
-itself. It runs no code of the objects that it meets.
+Role: pure. It inspects live objects and runs none of their code.
+
+The walk follows globals, attributes of the user's modules, closures, defaults, wrappers and classes. A variable is
+named by its kind, scope and name, which are the same in every process, also for code that was sent by value. Durable
+states store these names for their sentinels, so they must not change.
+
+`api/calls/redefinitions.py` also looks into data, and the hashes of checkpoints are a stored format. So these two go
+their own way through the same parts.
 """
 
 from __future__ import annotations
 
+import enum
 import functools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable
 from contextlib import suppress
-from opcode import opmap
-from types import CodeType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
 
+import msgspec
 from cloudpickle import cloudpickle
 
-if TYPE_CHECKING:
-    from dis import Instruction
+from ftray.base.origins import is_users_file, is_users_module, namespace_of
+from ftray.base.serialization.instructions import codes_of
+from ftray.base.serialization.places import UNBOUND, space_of
 
-Use = tuple[str, tuple[bool, Any] | None]
-"""A global that some code reads. It comes with (True, key) if only that constant item is used, with (False, name) if
-only that attribute is, and else with None."""
-
-OBJECTS_MAX = 10_000
-_IMPORT_NAME = opmap["IMPORT_NAME"]
-_STORES = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "STORE_SUBSCR"
-_NAMING = "STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR"
-_ADDERS = "add", "append", "appendleft", "extend", "insert", "setdefault", "update"
-
-
-def functions_of(root: Any) -> Iterator[FunctionType]:
-    modules = ("__main__", getattr(root, "__module__", None))
-    seen: set[int] = set()
-    ahead = [root]
-    while ahead and len(seen) < OBJECTS_MAX:
-        value = ahead.pop()
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        kind = type(value)
-        if kind is FunctionType:
-            for cell in value.__closure__ or ():
-                with suppress(ValueError):  # The cell is empty.
-                    ahead.append(cell.cell_contents)
-            module = value.__globals__.get("__name__")
-            if module in modules and not str(module).startswith("ftray."):
-                yield value
-                ahead += [value.__globals__.get(name) for code in _codes(value.__code__) for name in code.co_names]
-        elif issubclass(kind, type):
-            if vars(value).get("__module__") in modules:
-                ahead += [*vars(value).values(), *value.__bases__]
-        elif kind is MethodType or kind is staticmethod or kind is classmethod:
-            ahead.append(value.__func__)
-        elif kind is functools.partial:
-            ahead.append(value.func)
-        elif kind is property:
-            ahead.append(value.fget)
-        else:
-            ahead.append(kind)
-            if callable(value):
-                with suppress(AttributeError):
-                    ahead.append(object.__getattribute__(value, "__dict__").get("__wrapped__"))
+FUNCTIONS_MAX = 1_000
+CACHED_FUNCTION = type(functools.cache(len))
+WRAPPED: dict[type, tuple[str, ...]] = {
+    MethodType: ("__func__",),
+    staticmethod: ("__func__",),
+    classmethod: ("__func__",),
+    property: ("fget", "fset", "fdel"),
+    functools.cached_property: ("func",),
+    functools.partial: ("func",),
+    CACHED_FUNCTION: ("__wrapped__",),
+}
+"""The attributes in which each of Python's wrappers has its functions."""
+_CLASS_MAKERS = "abc", "types"
+"""A class that these modules make for other code has their name as its module."""
 
 
-def uses_of_globals(function: FunctionType) -> list[Use]:
-    return [use for code in _codes(function.__code__) for use in _uses(code)]
+class Variable(msgspec.Struct):
+    kind: str
+    """One of "global", "class attribute", "closure variable" and "default"."""
+    scope: str
+    name: str
+    space: Any
+    """The mapping that has the value."""
+    owner: type = object
+    """The class of a class attribute."""
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        return self.kind, self.scope, self.name
+
+    @property
+    def value(self) -> Any:
+        return self.space.get(self.name, UNBOUND)
+
+    def __str__(self) -> str:
+        return f"the {self.kind} " + (f"{self.scope}." if self.kind == "class attribute" else "") + self.name
 
 
-@functools.lru_cache(maxsize=1024)
-def _uses(code: CodeType) -> tuple[Use, ...]:
-    return _uses_in(_steps(code))
+def global_of(space: dict[str, Any], name: str) -> Variable:
+    return Variable("global", str(space.get("__name__")), name, space)
 
 
-def _steps(code: CodeType) -> list[Instruction]:
-    import dis
-
-    return [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-
-
-def _uses_in(steps: list[Instruction]) -> tuple[Use, ...]:
-    uses: dict[Use, None] = {}
-    padded = steps + 2 * steps[-1:]
-    for load, second, third in zip(steps, padded[1:], padded[2:]):
-        if load.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
-            is_constant = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and type(second.argval) in (str, int)
-            if is_constant and (third.opname in ("BINARY_SUBSCR", "STORE_SUBSCR") or third.argrepr == "[]"):
-                uses[load.argval, (True, second.argval)] = None
-            else:
-                uses[load.argval, (False, second.argval) if second.opname == "LOAD_ATTR" else None] = None
-    return tuple(uses)
+def attribute_of(cls: type, name: str) -> Variable:
+    """Returns the attribute as a variable of the class that defines it, or else of `cls`."""
+    owner = next((each for each in cls.__mro__ if name in vars(each)), cls)
+    return Variable("class attribute", owner.__name__, name, vars(owner), owner)
 
 
-def names_changed_by(function: FunctionType) -> list[str]:
-    """The globals, closure variables and attributes that the function assigns, or whose values it adds to."""
-    return [name for code in _codes(function.__code__) for name, _ in _changes(code)]
+def closure_of(function: FunctionType) -> dict[str, Variable]:
+    """Returns a function's closure variables, without the cells that the compiler adds, such as `__classdict__`."""
+    scope = function.__qualname__.rpartition(".<locals>")[0]
+    cells = [(name, space_of(function, index)) for index, name in enumerate(function.__code__.co_freevars)]
+    return {name: Variable("closure variable", scope, name, cell) for name, cell in cells if name[:2] != "__"}
 
 
-@functools.lru_cache(maxsize=1024)
-def _changes(code: CodeType) -> tuple[tuple[str, int], ...]:
-    """Each changed name, with the offset of its instruction."""
-    steps = _steps(code)
-    starts = [each.positions and each.positions[::2] for each in steps]  # `a.b[c]` starts where `a` and `a.b` do.
-    targets = {start for each, start in zip(steps, starts) if each.opname in _STORES or each.argval in _ADDERS}
-    return tuple((x.argval, x.offset) for x, start in zip(steps, starts) if start in targets and x.opname in _NAMING)
+def closure_values(function: Any) -> list[Any]:
+    """Returns the values of all cells of a function that have one."""
+    values = []
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):
+            values.append(cell.cell_contents)
+    return values
 
 
-@functools.lru_cache(maxsize=1024)
-def reads_to_fill(code: CodeType, name: str) -> tuple[tuple[Use, ...], frozenset[str]]:
-    """What code reads to give a name its value: the globals, and the closure variables and attributes."""
-    changes = [(each, offset) for each in _codes(code) for changed, offset in _changes(each) if changed == name]
-    steps = [step for each, offset in changes for step in _filling_steps(_steps(each), offset)]
-    inner = [each for step in steps if type(step.argval) is CodeType for each in _codes(step.argval)]
-    steps += [step for each in inner for step in _steps(each)]
-    others = frozenset(each.argval for each in steps if each.opname in ("LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD"))
-    return _uses_in(steps), others
-
-
-def _filling_steps(steps: list[Instruction], offset: int) -> list[Instruction]:
-    """The outermost `if` block around an instruction, after the statements that assign its local variables. Without
-    such a block, all steps if the change may be skipped, and else none."""
-    guard = next((x for x in steps if "_IF_" in x.opname and x.offset < offset <= x.argval), None)
-    if guard is None:
-        may_skip = any(x.argval == "setdefault" or (x.opname.startswith("RETURN") and x.offset < offset) for x in steps)
-        return steps if may_skip else []
-    taken = [each for each in steps if guard.offset < each.offset < guard.argval]
-    needed = {name for each in taken for name in _locals_of(each)}
-    first_line = sys.maxsize
-    for step in reversed(steps[: steps.index(guard)]):
-        line = (step.positions and step.positions.lineno) or 0
-        if step.opname.startswith("STORE_FAST") and _locals_of(step)[0] in needed:
-            first_line = line
-        if line >= first_line:
-            taken.insert(0, step)
-            needed.update(_locals_of(step))
-        else:
-            first_line = sys.maxsize
-    return taken
-
-
-def _locals_of(step: Instruction) -> tuple[str, ...]:
-    """Since Python 3.13, one instruction may name two."""
-    if "_FAST" not in step.opname:
-        return ()
-    return step.argval if type(step.argval) is tuple else (step.argval,)
+def functions_in(value: Any) -> list[FunctionType]:
+    """Returns a function, or the functions in one of Python's wrappers."""
+    if type(value) is FunctionType:
+        return [value]
+    return [each for name in WRAPPED.get(type(value), ()) for each in functions_in(getattr(value, name, None))]
 
 
 def is_sent_by_value(code: FunctionType | type) -> bool:
@@ -152,28 +104,110 @@ def is_sent_by_value(code: FunctionType | type) -> bool:
 
 def is_of_library(cls: type) -> bool:
     """Whether a class comes with Python, ftray or an installed package."""
-    name = str(cls.__module__)
-    package = name.partition(".")[0]
-    if name == "__main__" or (package in ("abc", "types") and is_sent_by_value(cls)):  # These make classes for others.
-        return False
-    path = str(getattr(sys.modules.get(name), "__dict__", {}).get("__file__"))
-    is_installed = "/site-packages/" in path or "/dist-packages/" in path
-    return is_installed or package == "ftray" or package in sys.stdlib_module_names
+    module = str(cls.__module__)
+    return not (is_users_module(module) or (module in _CLASS_MAKERS and is_sent_by_value(cls)))
 
 
-def modules_imported_by(function: FunctionType) -> list[str]:
-    """The modules in the function's own `import` statements."""
-    importing = [code for code in _codes(function.__code__) if _IMPORT_NAME in code.co_code[::2]]
-    return [name for code in importing for name in _operands(code, "IMPORT_NAME")]
+class UserCode:
+    """Says which code a walk follows: all that is not installed, and the package of `cls` even if it is."""
+
+    def __init__(self, cls: type = object) -> None:
+        package = str(cls.__module__).partition(".")[0]
+        self._package = "" if package == "ftray" or package in sys.stdlib_module_names else package
+
+    def has_function(self, function: FunctionType) -> bool:
+        is_own = str(function.__globals__.get("__name__")).partition(".")[0] == self._package
+        return is_own or is_users_file(function.__code__.co_filename)
+
+    def has_module(self, name: str) -> bool:
+        return name.partition(".")[0] == self._package or is_users_module(name)
+
+    def has_class(self, cls: type) -> bool:
+        return self.has_module(str(cls.__module__))
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from _codes(constant)
+class SentCode(UserCode):
+    """Follows only the main program, and the module of the function or class that is being sent."""
+
+    def __init__(self, root: Any) -> None:
+        self._modules = "__main__", getattr(root, "__module__", None)
+
+    def has_function(self, function: FunctionType) -> bool:
+        return self.has_module(str(function.__globals__.get("__name__")))
+
+    def has_module(self, name: str) -> bool:
+        return name in self._modules and not name.startswith("ftray.")
 
 
-@functools.lru_cache(maxsize=1024)
-def _operands(code: CodeType, *operations: str) -> tuple[str, ...]:
-    return tuple(each.argval for each in _steps(code) if each.opname in operations)
+class Reach:
+    """The user's functions that `roots` mention, directly or not, with their variables and the names in their code.
+
+    A class counts with all its methods. With `methods_of`, only the methods of that class count, once they are
+    mentioned. `with_remote` also follows callable objects such as remote functions, whose code runs elsewhere.
+    """
+
+    def __init__(
+        self, user: UserCode, roots: Iterable[Any], methods_of: type | None = None, with_remote: bool = False
+    ) -> None:
+        self.functions: list[FunctionType] = []
+        self.variables: dict[tuple[str, str, str], Variable] = {}
+        self.names: set[str] = set()
+        self._user = user
+        self._methods_of = methods_of
+        self._with_remote = with_remote
+        self._ahead = list(roots)
+        seen: set[int] = set()
+        for value in self._ahead:
+            if id(value) not in seen and len(self.functions) < FUNCTIONS_MAX:
+                seen.add(id(value))
+                self._visit(value)
+        self._ahead = []
+
+    def _visit(self, value: Any) -> None:
+        kind = type(value)
+        if kind is FunctionType:
+            self._visit_function(value)
+        elif kind in WRAPPED:
+            self._ahead += [getattr(value, name, None) for name in WRAPPED[kind]]
+        elif self._methods_of is not None:
+            return
+        elif issubclass(kind, type):
+            for base in filter(self._user.has_class, value.__mro__):
+                for name, attribute in list(vars(base).items()):
+                    if not name.startswith("__") and not issubclass(base, enum.Enum):
+                        self._add(attribute_of(base, name))
+                    self._ahead += functions_in(attribute)
+        elif self._with_remote and callable(value):
+            self._ahead += kind, namespace_of(value).get("__wrapped__")
+        elif self._user.has_class(kind):
+            self._ahead.append(kind)
+
+    def _visit_function(self, function: FunctionType) -> None:
+        if not self._user.has_function(function):  # It may be a decorator's wrapper.
+            self._ahead += vars(function).get("__wrapped__"), *closure_values(function)
+            return
+        self.functions.append(function)
+        names = dict.fromkeys(name for code in codes_of(function.__code__) for name in code.co_names)
+        self.names.update(names)
+        spaces = [function.__globals__]
+        for variable in closure_of(function).values():
+            self._add(variable, spaces)
+        for space in spaces:  # It grows by the user's modules that the function mentions.
+            for name in names:
+                if name in space and not name.startswith("__"):
+                    self._add(global_of(space, name), spaces)
+        defaults = {str(index): each for index, each in enumerate(function.__defaults__ or ())}
+        defaults |= function.__kwdefaults__ or {}
+        for name in defaults:
+            self._add(Variable("default", function.__qualname__, name, defaults))
+        for base in self._methods_of.__mro__ if self._methods_of is not None else ():
+            self._ahead += [vars(base)[name] for name in names if name in vars(base)]
+
+    def _add(self, variable: Variable, spaces: list[dict[str, Any]] | None = None) -> None:
+        self.variables.setdefault(variable.key, variable)
+        value = variable.value
+        if type(value) is not ModuleType:
+            self._ahead.append(value)
+        elif spaces and (name := vars(value).get("__name__")) and self._user.has_module(str(name)):
+            if all(space is not vars(value) for space in spaces):
+                spaces.append(vars(value))

@@ -15,8 +15,9 @@ import itertools
 import linecache
 import os
 import sys
-from collections.abc import Iterator
 from types import CodeType
+
+from ftray.base.serialization.instructions import codes_of
 
 TEXT_CHARS_MAX = 200_000
 """Longer text is not sent: it would accompany every function passed as an argument."""
@@ -56,14 +57,6 @@ def file_of(code: CodeType) -> str:
     """The code's file name as other processes should see it."""
     name = code.co_filename
     return COMMAND if name == GENERIC_NAMES and _position(code) in _command()[1] else name
-
-
-def codes_of(code: CodeType) -> Iterator[CodeType]:
-    """The code, and all that is nested in it."""
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from codes_of(constant)
 
 
 def learn(source: Source | None) -> None:

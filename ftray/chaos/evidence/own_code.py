@@ -1,33 +1,19 @@
-"""Tells the user's own code from the standard library, installed packages and ftray.
+"""Tells the code of the program under test, which may be installed, from all other code.
 
 Role: leaf.
 """
 
 from __future__ import annotations
 
-import os
-import sysconfig
-from functools import cache
-
-import ftray
-
-_INSTALLED = tuple(
-    os.path.join(each, "")
-    for each in (sysconfig.get_path("stdlib"), os.path.dirname(os.__file__), os.path.dirname(ftray.__file__))
-)
+from ftray.base.origins import is_users_file
 
 adopted: list[str] = []
-"""Paths that count as the user's although they are installed: the program itself. Set before the first question."""
+"""Paths that count as the user's although they are installed: the program itself."""
 
 
-@cache
 def is_users(path: str) -> bool:
-    """Whether a file or folder is the user's own code."""
-    if path.startswith(tuple(adopted)) and not path.endswith(".so"):
-        return True
-    if path.startswith((*_INSTALLED, "<frozen ")) or path.endswith(".so"):
-        return False
-    return "/site-packages/" not in path and "/dist-packages/" not in path
+    """Whether a file or folder is the user's own source."""
+    return not path.endswith(".so") and (is_users_file(path) or path.startswith(tuple(adopted)))
 
 
 def is_users_module(module: object) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-import sysconfig
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,9 +15,9 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-import ftray
 from ftray.api import lifecycle
 from ftray.base import system
+from ftray.base.origins import origin_of
 from ftray.base.wire.messages import ActorCreation, PushActorTask
 from ftray.chaos.evidence import variables
 from ftray.chaos.evidence.observing import Guard, observe
@@ -50,8 +49,6 @@ _EXTERNAL = {
     "socket.connect": "opens network connections", "subprocess.Popen": "starts processes",
     "os.system": "starts processes",
 }  # fmt: skip
-_STDLIB = (sysconfig.get_path("stdlib"), os.path.dirname(os.__file__), "<frozen ")
-_OURS = (os.path.join(os.path.dirname(ftray.__file__), ""), "<frozen importlib")
 
 
 @dataclass
@@ -248,9 +245,9 @@ def _is_programs(frame: FrameType | None) -> bool:
     """Whether the program or one of its libraries has made this call, and not ftray or the import system."""
     while frame is not None:
         path = frame.f_code.co_filename
-        if path.startswith(_OURS):
+        if origin_of(path) == "ftray" or path.startswith("<frozen importlib"):
             return False
-        if "-packages/" in path or not path.startswith(_STDLIB):
+        if origin_of(path) != "standard":
             return True
         frame = frame.f_back
     return False

@@ -10,19 +10,20 @@ import itertools
 import random
 import sys
 from collections import deque
-from collections.abc import Iterator
 from contextlib import suppress
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from ftray.base.origins import namespace_of
+from ftray.base.serialization.reached_code import Reach, UserCode, Variable
 from ftray.chaos.evidence.own_code import is_users, is_users_module
 from ftray.util.durable_dict import DurableDict
 
-VISITED_MAX = 300
 ITEMS_MAX = 500
 DEPTH_MAX = 6
 BUFFER_BYTES_MAX = 1 << 20
 _SCALARS = (type(None), bool, int, str, bytes)
+_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
 _RANDOM_NAMES = frozenset(
     ("random", "default_rng", "secrets", "urandom", "uuid1", "uuid4", "rand", "randn", "randperm")
 )
@@ -30,13 +31,6 @@ _RANDOM_NAMES = frozenset(
 
 def _is_users_class(cls: type) -> bool:
     return cls.__module__ == "__main__" or is_users_module(sys.modules.get(cls.__module__))
-
-
-def _attributes(value: object) -> dict[str, Any]:
-    try:
-        return dict(object.__getattribute__(value, "__dict__"))
-    except AttributeError:
-        return {}
 
 
 def digest(value: object) -> int:
@@ -55,14 +49,14 @@ def digest(value: object) -> int:
                 taken = [item for item, _ in zip(items, budget)] if depth < DEPTH_MAX else []
                 return base.__len__(each), *(reduced(item, depth + 1) for item in taken)
         if issubclass(kind, DurableDict):  # Its own methods would mark the entries as touched.
-            entries = _attributes(each)["_entries"].by_key
+            entries = namespace_of(each)["_entries"].by_key
             first = [(entry.key, entry.value) for entry in itertools.islice(entries.values(), ITEMS_MAX // 4)]
             return len(entries), reduced(first, depth)
         if kind.__module__ in ("builtins", "array", "numpy"):
             with suppress(TypeError, ValueError), memoryview(each) as view:
                 return view.tobytes() if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes
         if _is_users_class(kind) or kind.__name__ == "SimpleNamespace":
-            return reduced(_attributes(each), depth + 1)
+            return reduced(namespace_of(each), depth + 1)
         return kind.__name__
 
     try:
@@ -72,76 +66,41 @@ def digest(value: object) -> int:
 
 
 def instance_digest(instance: object) -> int:
-    return digest(_attributes(instance))
+    return digest(namespace_of(instance))
 
 
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names(constant)
+class _Program(UserCode):
+    def has_function(self, function: FunctionType) -> bool:
+        return is_users(function.__code__.co_filename)
+
+    def has_module(self, name: str) -> bool:
+        return name == "__main__" or is_users_module(sys.modules.get(name))
 
 
 class Snapshot:
-    """Digests of the variables that `root` can reach. `root` is a function or a class."""
+    """Digests of the variables that `root` can reach. `root` is a function, an object that wraps one, or a class."""
 
     def __init__(self, root: object) -> None:
-        self.digests: dict[str, int] = {}
-        self.draws_random = False
-        self._visited: set[int] = set()
-        self._code(root)
+        wrapped = [each for each in list(namespace_of(root).values()) if type(each) is FunctionType]
+        reach = Reach(_Program(), [root, *wrapped])
+        spaces = {id(function.__globals__) for function in reach.functions}
+        self.digests: dict[tuple[str, ...], tuple[str, object]] = {}
+        """The label and the digest of each variable."""
+        self.draws_random = not _RANDOM_NAMES.isdisjoint(reach.names)
+        for key, variable in reach.variables.items():
+            value = variable.value
+            if type(value) in (MethodType, BuiltinFunctionType):  # as after `from random import choice`
+                self.draws_random |= isinstance(value.__self__, random.Random)
+            elif not issubclass(type(value), _CODE) and not (variable.owner is not object and "ftray" in variable.name):
+                self.digests[key] = _label(variable, id(variable.space) in spaces), digest(value)
 
     def changed_since(self, before: Snapshot) -> list[str]:
-        return [name for name, value in self.digests.items() if before.digests.get(name) != value]
+        return list(dict.fromkeys(each[0] for key, each in self.digests.items() if before.digests.get(key) != each))
 
-    def _code(self, value: Any) -> None:
-        if id(value) in self._visited or len(self._visited) > VISITED_MAX:
-            return
-        self._visited.add(id(value))
-        if type(value) is FunctionType:
-            self._function(value)
-        elif issubclass(type(value), type):
-            for cls in filter(_is_users_class, value.__mro__):
-                for name, each in list(vars(cls).items()):
-                    if type(each) is FunctionType or not (name.startswith("__") or "ftray" in name):
-                        self._variable(f"{cls.__name__}.{name}", each)
-        elif type(value) in (staticmethod, classmethod, property):
-            self._code(value.fget if type(value) is property else value.__func__)
-        else:  # perhaps a wrapper
-            for each in _attributes(value).values():
-                if type(each) is FunctionType:
-                    self._code(each)
 
-    def _function(self, function: FunctionType) -> None:
-        code = function.__code__
-        cells = {}
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # It is empty.
-                cells[name] = cell.cell_contents
-        if not is_users(code.co_filename):  # perhaps a decorator's wrapper
-            for each in cells.values():
-                if type(each) is FunctionType:
-                    self._code(each)
-            return
-        names = dict.fromkeys(_names(code))
-        self.draws_random |= not _RANDOM_NAMES.isdisjoint(names)
-        for name, value in cells.items():
-            self._variable(name, value)
-        self._variable(f"a default argument of {function.__name__}", (function.__defaults__, function.__kwdefaults__))
-        for name in [name for name in names if name in function.__globals__]:
-            value = function.__globals__[name]
-            if type(value) is not ModuleType:
-                self._variable(f"the global {name}", value)
-            elif is_users_module(value):
-                for inner in [each for each in names if each in vars(value)]:
-                    self._variable(f"{value.__name__}.{inner}", vars(value)[inner])
-
-    def _variable(self, name: str, value: Any) -> None:
-        kind = type(value)
-        if issubclass(kind, FunctionType | type | staticmethod | classmethod | property):
-            self._code(value)
-        elif kind.__name__ in ("method", "builtin_function_or_method"):  # as after `from random import choice`
-            self.draws_random |= isinstance(value.__self__, random.Random)
-        else:
-            self.digests[name] = digest(value)
-            self._code(kind)
+def _label(variable: Variable, is_global_of_code: bool) -> str:
+    if variable.kind == "default":
+        return f"a default argument of {variable.scope.rpartition('.')[2]}"
+    if variable.kind == "closure variable":
+        return variable.name
+    return str(variable) if is_global_of_code else f"{variable.scope}.{variable.name}"

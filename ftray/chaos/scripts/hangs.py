@@ -5,17 +5,15 @@ Role: pure. Takes the nodes' answers to the queries `pending` and `stack`.
 
 from __future__ import annotations
 
-import sysconfig
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import PurePath
 from typing import Any
+
+from ftray.base.origins import FTRAY_FOLDER, is_users_file
 
 PROCESSES_MAX = 12
 THREADS_MAX = 4
 FRAMES_MAX = 8
 CALLS_MAX = 5
-_OURS = str(PurePath(__file__).parents[2]) + "/"
-_LIBRARIES = (_OURS, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
 
 Row = Mapping[str, Any]
 
@@ -32,7 +30,7 @@ def describe(pid: int, waited_s: float, pending: Sequence[Row], stacks: Sequence
         lines += _process_lines(row, threads, work.get(row["pid"], {}))
         if row["pid"] == pid and threads and not where:
             _, frames = threads[0]
-            where = f" at {next(each for each in frames if not each.startswith(_LIBRARIES)).rpartition('/')[2]}"
+            where = f" at {next(each for each in frames if _is_users(each)).rpartition('/')[2]}"
     names = list(dict.fromkeys(call["name"] for call in work.get(pid, {}).get("rows", ())))
     waits = f"waits for {', '.join(names[:3])}" if names else "is still running"
     return [f"after {waited_s:.0f} s it {waits}{where}", *lines]
@@ -52,5 +50,9 @@ def _process_lines(row: Row, threads: Sequence[tuple[str, list[str]]], work: Row
 def _threads(row: Row) -> Iterator[tuple[str, list[str]]]:
     """The threads and coroutines that are in the user's code, without ftray's frames."""
     for thread in (row["answer"] or {}).get("threads", ()):
-        if any(not frame.startswith(_LIBRARIES) for frame in thread["frames"]):
-            yield thread["thread"], [frame for frame in thread["frames"] if not frame.startswith((_OURS, "<"))]
+        if any(map(_is_users, thread["frames"])):
+            yield thread["thread"], [frame for frame in thread["frames"] if not frame.startswith((FTRAY_FOLDER, "<"))]
+
+
+def _is_users(frame: str) -> bool:
+    return is_users_file(frame) and not frame.startswith("<")

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ftray import compat
+from ftray.base.origins import INSTALLATION_FOLDERS, STANDARD_FOLDER
 from ftray.compat.check import sources
 
 RECURSION_MAX = 20_000
@@ -57,7 +58,7 @@ def check(paths: Sequence[str]) -> Report:
 
 def _may_import_project(entry: str, paths: Sequence[str]) -> bool:
     folder = os.path.realpath(entry)
-    if os.path.basename(folder) in sources.INSTALLATION_FOLDERS or _is_within(folder, os.path.dirname(os.__file__)):
+    if os.path.basename(folder) in INSTALLATION_FOLDERS or _is_within(folder, STANDARD_FOLDER):
         return False
     return folder == os.getcwd() or any(_is_within(folder, path) or _is_within(path, folder) for path in paths)
 

@@ -14,11 +14,12 @@ import textwrap
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 
+from ftray.base.origins import INSTALLATION_FOLDERS
+
 SOURCE_BYTES_MAX = 2 << 20
 """The most code that is parsed at once. A syntax tree can take several hundred times the memory of its text."""
 FILE_BYTES_MAX = 128 << 20
 """The largest file that is read. Most of a large notebook is output."""
-INSTALLATION_FOLDERS = ("site-packages", "dist-packages")
 SKIPPED_FOLDERS = (*INSTALLATION_FOLDERS, "node_modules", "__pycache__")
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 PYTHON_CELL_MAGICS = ("time", "timeit", "capture", "prun")

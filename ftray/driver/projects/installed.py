@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from ftray.base.origins import INSTALLATION_FOLDERS
 from ftray.base.requirements import normal_name
 
 OF_THE_NODE = ("ftray", "uv", "py-spy")
@@ -97,7 +98,7 @@ class Distribution(NamedTuple):
 
 
 def site_folders() -> list[str]:
-    return [path for path in sys.path if isinstance(path, str) and path.endswith(("site-packages", "dist-packages"))]
+    return [path for path in sys.path if isinstance(path, str) and os.path.basename(path) in INSTALLATION_FOLDERS]
 
 
 def distributions(sites: Iterable[str]) -> dict[str, Distribution]:

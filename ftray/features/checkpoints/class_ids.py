@@ -15,7 +15,6 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from mmap import mmap
 from types import FunctionType
 from typing import Any
@@ -24,6 +23,7 @@ import msgspec
 from cloudpickle import cloudpickle
 from xxhash import xxh3_64_hexdigest
 
+from ftray.base.serialization.reached_code import closure_values
 from ftray.features.checkpoints.fingerprint import SCALARS, class_name, encode_plain, find_by_name
 
 _MARKS = " marks"
@@ -114,10 +114,7 @@ def _sketch(kind: type) -> str:
     parts: list[Any] = [kind.__name__, [base.__name__ for base in kind.__bases__]]
     for name, value in sorted(vars(kind).items()):
         if type(value) is FunctionType:
-            parts.append((name, _plain(value.__defaults__)))
-            for cell in value.__closure__ or ():
-                with suppress(ValueError):
-                    parts.append(_plain(cell.cell_contents))
+            parts += (name, _plain(value.__defaults__)), *map(_plain, closure_values(value))
         elif not name.startswith(("__", "_abc_")) or name == "__match_args__":
             parts.append((name, _plain(value)))
     return xxh3_64_hexdigest(ascii(parts).encode())

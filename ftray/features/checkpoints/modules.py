@@ -15,9 +15,10 @@ from importlib.util import resolve_name
 from pathlib import Path
 from zipimport import zipimporter
 
+from ftray.base.origins import file_of, is_installed_path
 from ftray.base.serialization.package_versions import distribution_version, find_without_importing
 from ftray.features.checkpoints.bytecode import Import
-from ftray.features.checkpoints.packages import in_site_packages, installed_root
+from ftray.features.checkpoints.packages import installed_root
 
 _STANDARD = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
 
@@ -26,8 +27,7 @@ def _file_of(module: str) -> str | None:
     """Empty for a module without a file; None for one that cannot be found."""
     loaded = sys.modules.get(module)
     if loaded is not None:
-        file = getattr(loaded, "__dict__", {}).get("__file__")
-        return file if isinstance(file, str) else ""
+        return file_of(loaded)
     spec = find_without_importing(module)
     if spec is None:
         return None
@@ -51,7 +51,7 @@ def version_of(module: str, anywhere: bool = True) -> str | None:
         if package in sys.stdlib_module_names and (not file or file.startswith(_STANDARD)):
             return "python"
         if file:  # else a namespace package
-            installed = in_site_packages(file) or (anywhere and installed_root(package, file) is not None)
+            installed = is_installed_path(file) or (anywhere and installed_root(package, file) is not None)
             return distribution_version(package, file) or None if installed else None
     return None
 

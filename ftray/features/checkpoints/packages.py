@@ -9,26 +9,17 @@ from __future__ import annotations
 
 import os
 import sys
-import sysconfig
 from functools import lru_cache
 from glob import escape, glob
 
 from xxhash import xxh3_128
 
-_INSTALLED = frozenset(("site-packages", "dist-packages"))
-_STANDARD = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib"))
-_OURS = os.path.abspath(__file__).rsplit(os.sep, 3)[0] + os.sep
-
-
-def in_site_packages(path: str) -> bool:
-    return not _INSTALLED.isdisjoint(path.split(os.sep))
+from ftray.base.origins import is_installed_path, origin_of
 
 
 def is_exempt(module: str, path: str) -> bool:
     """Whether a module is Python's, whose version is in the key, or ftray's, whose upgrade keeps the checkpoints."""
-    if module.partition(".")[0] in sys.stdlib_module_names and not path:
-        return True
-    return path.startswith(_OURS) or (path.startswith(_STANDARD) and not in_site_packages(path))
+    return origin_of(path) in ("standard", "ftray") if path else module.partition(".")[0] in sys.stdlib_module_names
 
 
 def installed_root(module: str, path: str) -> tuple[str, str] | None:
@@ -38,7 +29,7 @@ def installed_root(module: str, path: str) -> tuple[str, str] | None:
     for _ in range(len(parts) + os.path.basename(path).startswith("__init__.")):
         root = os.path.dirname(root)
     if not path.startswith(os.path.join(root, parts[0])):  # loaded under a name that is not its path
-        return (module, path) if in_site_packages(path) else None
+        return (module, path) if is_installed_path(path) else None
     name = module
     place = path
     for count in range(1, len(parts) + 1):  # the outermost that is no namespace package
@@ -47,7 +38,7 @@ def installed_root(module: str, path: str) -> tuple[str, str] | None:
             name = ".".join(parts[:count])
             place = folder
             break
-    if not in_site_packages(root) and not _records_of(root, os.path.relpath(place, root), stamp(root)):
+    if not is_installed_path(root) and not _records_of(root, os.path.relpath(place, root), stamp(root)):
         return None
     return name, place
 

@@ -24,6 +24,7 @@ from pathlib import Path
 from xxhash import xxh3_128, xxh3_128_digest
 
 from ftray.base import system
+from ftray.base.origins import file_of, is_installed_path
 from ftray.base.wire.text import shown
 from ftray.base.wire.threads import start_thread
 from ftray.features.checkpoints import formats
@@ -74,15 +75,10 @@ def _read(path: str) -> bytes:
 
 def _hash_sources(script: str) -> bytes:
     folder = os.path.join(os.path.dirname(script), "")
-    paths = set()
-    for module in list(sys.modules.values()):
-        with suppress(AttributeError):
-            path = object.__getattribute__(module, "__file__")  # `getattr` would load a lazy module.
-            if isinstance(path, str) and path.startswith(folder) and path.endswith(".py") and "-packages/" not in path:
-                paths.add(path)
     digest = xxh3_128()
-    for path in sorted(paths):
-        digest.update(_LINE_WITHOUT_CODE.sub(b"", _read(path)))
+    for path in sorted(set(map(file_of, list(sys.modules.values())))):
+        if path.startswith(folder) and path.endswith(".py") and not is_installed_path(path):
+            digest.update(_LINE_WITHOUT_CODE.sub(b"", _read(path)))
     return digest.digest()
 
 

@@ -13,6 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import NamedTuple
 from zipimport import zipimporter
 
+from ftray.base.origins import file_of
 from ftray.features.checkpoints import packages
 from ftray.features.checkpoints.outline import Outline
 
@@ -38,15 +39,6 @@ def read(path: str) -> bytes | None:
             return zipimporter(os.path.dirname(path)).get_data(path)
     except (OSError, ImportError, ValueError):
         return None
-
-
-def file_of(module: object) -> str:
-    """Bypasses the module's own attribute access, which may import or warn."""
-    try:
-        file = object.__getattribute__(module, "__dict__").get("__file__")
-    except AttributeError:
-        return ""
-    return file if isinstance(file, str) else ""
 
 
 class Modules:

@@ -6,20 +6,16 @@ closures share one name.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from types import FunctionType
 from typing import Any
 
+from ftray.base.serialization.reached_code import closure_values
 from ftray.features.checkpoints.fingerprint import Fingerprinter, class_name
 
 
 def inputs_of(function: Any) -> tuple[Any, ...]:
     """The module of a function, and the values in its closure."""
-    values: list[Any] = [getattr(function, "__module__", None)]
-    for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):
-            values.append(cell.cell_contents)
-    return tuple(values)
+    return getattr(function, "__module__", None), *closure_values(function)
 
 
 class VersionedFingerprinter(Fingerprinter):

@@ -16,7 +16,6 @@ import builtins
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import lru_cache
 from importlib import _bootstrap  # type: ignore[attr-defined, unused-ignore]
 from importlib.machinery import SourceFileLoader
@@ -28,9 +27,12 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from ftray.base.origins import file_of, namespace_of
+from ftray.base.serialization.instructions import codes_of
+from ftray.base.serialization.reached_code import closure_values
 from ftray.features.checkpoints import packages
 from ftray.features.checkpoints.bytecode import summarize
-from ftray.features.checkpoints.sources import Loaded, file_of, read
+from ftray.features.checkpoints.sources import Loaded, read
 from ftray.owner.shell.runtime.context import current_task
 
 NAME = "name"
@@ -253,10 +255,7 @@ class Watcher:
         for use in summary.globals:
             if issubclass(type(module := variables.get(use.chain[0])), ModuleType):
                 chains.append((getattr(module, "__name__", ""), *use.chain[1:]))
-        for cell in function.__closure__ or ():
-            with suppress(ValueError):
-                if issubclass(type(cell.cell_contents), ModuleType):
-                    chains.append((cell.cell_contents.__name__,))
+        chains += [(each.__name__,) for each in closure_values(function) if issubclass(type(each), ModuleType)]
         for chain in chains:
             if not self._is_standard(chain[0]):
                 self._note((NAME, *takewhile(lambda step: type(step) is str, chain)), frame)
@@ -409,12 +408,8 @@ def _source_of(module: Any, path: str) -> bytes | None:
         code = compile(source, path, "exec", dont_inherit=True)
     except (SyntaxError, ValueError):
         return source  # an extension module
-    ahead = [code]
-    compiled = set()
-    while ahead:
-        compiled.add(summarize(each := ahead.pop()).digest)
-        ahead += [constant for constant in each.co_consts if type(constant) is CodeType]
-    values = list(object.__getattribute__(module, "__dict__").values())
+    compiled = {summarize(each).digest for each in codes_of(code)}
+    values = list(namespace_of(module).values())
     values += [each for kind in values if issubclass(type(kind), type) for each in vars(kind).values()]
     codes = [each.__code__ for each in values if type(each) is FunctionType and each.__code__.co_filename == path]
     return source if all(summarize(each).digest in compiled for each in codes) else None

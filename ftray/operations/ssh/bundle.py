@@ -30,13 +30,14 @@ from pathlib import Path
 import xxhash
 
 from ftray.base.atomic_files import replacing
+from ftray.base.origins import FTRAY_FOLDER
 from ftray.driver.file_selection import Patterns, select_files
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.operations.ssh.messages import SshError
 
 BLOCK_KIB = 4
 CHECKOUT_BYTES_MAX = 1 << 30
-_ROOT = Path(__file__).parents[3]
+_ROOT = Path(FTRAY_FOLDER).parent
 _UNUSED = re.compile(r"(site|dist)-packages|test|idlelib|tkinter|turtledemo|config-.*|sitecustomize\.py")
 """The entries of the standard library's folder that are left out."""
 _C_LIBRARY = re.compile(r"ld-.*|lib(c|m|dl|rt|util|pthread|resolv)\.(so|musl).*")

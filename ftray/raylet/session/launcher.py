@@ -19,6 +19,7 @@ import subprocess
 import sys
 
 from ftray.base.hash_seed import DEFAULT_SEED, SEED_VARIABLE
+from ftray.base.origins import FTRAY_FOLDER
 from ftray.base.portability import clocks
 from ftray.base.portability.platforms import require_linux
 from ftray.base.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
@@ -34,7 +35,7 @@ PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""
 JOB_VARIABLES = ("FTRAY_SETUP_HOOKS", TOKEN_FILE_VARIABLE)
 """The variables that belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
-_ROOT = os.path.abspath(__file__).rsplit(os.sep, 4)[0] or os.sep
+_ROOT = os.path.abspath(FTRAY_FOLDER + os.pardir)
 
 _started: list[NodeProcess] = []
 """The node processes that this process manages."""

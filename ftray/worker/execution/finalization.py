@@ -32,6 +32,8 @@ from itertools import compress
 from types import FunctionType, ModuleType
 from typing import Any
 
+from ftray.base.origins import file_of, is_users_file
+
 log = logging.getLogger("ftray.worker")
 
 THREADS_WAIT_S = 1.0
@@ -41,7 +43,6 @@ _FILE: Any = io.IOBase.__base__
 _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
 _KEPT = (ModuleType, FunctionType, type, str, bytes, int, float, type(None), os.PathLike, logging.Logger)
 """Finalisers may still need globals of these types."""
-_STANDARD = os.path.dirname(os.__file__) + os.sep
 
 
 def wait_for_threads() -> None:
@@ -115,10 +116,8 @@ def _release_users_modules() -> None:
 
 
 def _is_users(name: str, module: object) -> bool:
-    path = vars(module).get("__file__") if type(module) is ModuleType else None  # A lazy module would be loaded.
-    if not isinstance(path, str) or name.partition(".")[0] in ("__main__", "ftray") or path.startswith(_STANDARD):
-        return False
-    return path.endswith(".py") and "/site-packages/" not in path and "/dist-packages/" not in path
+    path = file_of(module) if type(module) is ModuleType else ""  # A lazy module would be loaded.
+    return name != "__main__" and path.endswith(".py") and is_users_file(path)
 
 
 def _anchor(variables: dict[str, Any]) -> weakref.ref[FunctionType]:

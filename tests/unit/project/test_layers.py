@@ -112,6 +112,7 @@ SHELLS_IN_LOGIC = (
 LEAVES = (
     "exceptions",
     *within("base", "backoff config fatal_work hash_seed holds ids inert_pickles pickled_names token_variables"),
+    "base.origins",
 )
 """The modules that logic may import although they are not logic."""
 

@@ -125,7 +125,6 @@ ALLOWED = {
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "base/wire/termination.py": {"os.ftruncate"},  # if it owns the interpreter
     "base/wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
-    "owner/shell/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset", "os.makedirs"},  # runtime environments
     # These are used only if the process owns the interpreter.

@@ -20,8 +20,9 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from ftray.base import system
+from ftray.base.origins import is_users_module
 from ftray.features.checkpoints.footprints.file_events import Origin, Stack
-from ftray.features.checkpoints.footprints.paths import Roots, is_users_module
+from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import File, Footprint
 from ftray.features.checkpoints.footprints.task_files import Access, TaskFiles, Use
 from ftray.features.checkpoints.watching import Place

@@ -24,10 +24,11 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from ftray.base import system
+from ftray.base.origins import is_users_module
 from ftray.base.wire.user_signals import uninterrupted
 from ftray.features.checkpoints.footprints import sqlite_attachments
 from ftray.features.checkpoints.footprints.descriptors import WRAPPED_OPEN_CODE, OpenFolders, may_pass_opener, wrap_open
-from ftray.features.checkpoints.footprints.paths import Roots, is_users_module, paths_in_command
+from ftray.features.checkpoints.footprints.paths import Roots, paths_in_command
 from ftray.features.checkpoints.footprints.records import FILES_MAX, Kind
 from ftray.features.checkpoints.footprints.task_files import Access, Use
 from ftray.features.checkpoints.watching import is_import

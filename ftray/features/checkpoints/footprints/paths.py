@@ -10,7 +10,6 @@ import re
 import shlex
 import shutil
 import sys
-import sysconfig
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice, pairwise
@@ -18,7 +17,8 @@ from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
 
-from ftray.features.checkpoints import formats, packages
+from ftray.base.origins import STANDARD_FOLDER, is_installed_path, is_users_module
+from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.footprints.records import File
 
 VALUES_MAX = 2_000
@@ -27,7 +27,7 @@ WORDS_MAX = 32
 """After this many strings, only those with a dot or a slash are taken for paths."""
 PATH_CHARACTERS_MAX = 1024
 
-_STANDARD = os.fsencode(sysconfig.get_path("stdlib"))
+_STANDARD = os.fsencode(os.path.dirname(STANDARD_FOLDER))
 _OF_THE_MACHINE = (b"/proc/", b"/sys/", b"/dev/fd/", b"/dev/std", _STANDARD + b"/")
 _OF_PYTHON = re.compile(rb"/(site-packages|dist-packages|__pycache__)(/|$)")
 _OF_LIBRARIES = (
@@ -46,7 +46,7 @@ class Roots:
 
     def __init__(self, working_dir: str) -> None:
         self.working_dir = os.fsencode(working_dir or "/")
-        imported = [x for x in sys.path if isinstance(x, str) and os.path.isabs(x) and not packages.in_site_packages(x)]
+        imported = [x for x in sys.path if isinstance(x, str) and os.path.isabs(x) and not is_installed_path(x)]
         folders = dict.fromkeys([self.working_dir, *map(os.fsencode, imported)])
         self.folders = [folder for folder in folders if folder != b"/" and not folder.startswith(_STANDARD)]
         caches = [os.path.join(os.environ[name], "") for name in _CACHE_VARIABLES if os.environ.get(name)]
@@ -132,18 +132,6 @@ def _fields_of(value: Any, kind: type) -> list[Any]:
         with suppress(AttributeError):
             fields.append(object.__getattribute__(value, name))
     return fields
-
-
-_users_modules = {"__main__": True}
-
-
-def is_users_module(name: str) -> bool:
-    """Whether a module is neither Python's, nor ftray's, nor installed."""
-    known = _users_modules.get(name)
-    if known is None:
-        path = getattr(sys.modules.get(name), "__dict__", {}).get("__file__") or ""
-        known = _users_modules[name] = not packages.is_exempt(name, path) and not packages.in_site_packages(path)
-    return known
 
 
 def paths_in_command(command: Any, folder: Any) -> list[str]:

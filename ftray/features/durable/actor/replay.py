@@ -11,7 +11,6 @@ from __future__ import annotations
 import dis
 import marshal
 from collections.abc import Iterable
-from contextlib import suppress
 from hashlib import blake2b
 from itertools import pairwise
 from pickle import PickleBuffer
@@ -19,6 +18,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
 
 from ftray.base.serialization.libraries import reduce_by_content
+from ftray.base.serialization.reached_code import closure_values
 from ftray.features.durable.pickling.background import is_asyncio_primitive
 from ftray.owner.shell.objects.refs import ObjectRef
 
@@ -97,10 +97,7 @@ def _traits_of(function: FunctionType) -> list[object]:
     traits: list[object] = [function.__module__, code.co_qualname, function.__defaults__, function.__kwdefaults__]
     if code.co_name == "<lambda>":
         traits += [code.co_code, code.co_names, [each for each in code.co_consts if type(each) is not CodeType]]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # The variable has no value.
-            traits.append(cell.cell_contents)
-    return traits
+    return traits + closure_values(function)
 
 
 class Readers:

@@ -25,6 +25,7 @@ from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.codec import attempt
 from ftray.base.serialization.diagnostics import explain
 from ftray.base.serialization.pickler import context, loading_refs, registered
+from ftray.base.serialization.reached_code import Reach, UserCode
 from ftray.base.serialization.reductions import PROTOCOL
 from ftray.exceptions import FtrayError, SerializationError
 from ftray.features.durable.pickling import sentinels
@@ -34,7 +35,6 @@ from ftray.features.durable.pickling.entry_rows import RowLoader, Rows, RowWrite
 from ftray.features.durable.pickling.set_layouts import restore_layout
 from ftray.features.durable.pickling.sharing import SharingCheck
 from ftray.features.durable.pickling.state_pickler import SET_LAYOUTS, StatePickler, StateTooLargeError
-from ftray.features.durable.pickling.variables import Reach
 
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"
@@ -123,7 +123,7 @@ class StateCodec:
         self._inspect_class()
 
     def _inspect_class(self) -> None:
-        reach = Reach(self._cls, [self._cls], whole_classes=True)
+        reach = Reach(UserCode(self._cls), [self._cls])
         named = sentinels.Sentinels(self._cls, reach)
         self._pickler = StatePickler(self._cls, actor_class, named)
         row_pickler = StatePickler(self._cls, actor_class, named)

@@ -34,11 +34,11 @@ from itertools import islice
 from typing import Any
 
 from ftray.base.serialization.by_value import arrivals_of
+from ftray.base.serialization.reached_code import Reach, UserCode, Variable, functions_in
 from ftray.features.durable.pickling import background
 from ftray.features.durable.pickling.memory_table import Loss
 from ftray.features.durable.pickling.paths import SCALARS, paths_of
 from ftray.features.durable.pickling.sentinels import is_sentinel
-from ftray.features.durable.pickling.variables import Reach, UserCode, Variable, functions_in
 from ftray.features.durable.pickling.writes import Writes
 
 log = logging.getLogger("ftray.durable")
@@ -72,11 +72,11 @@ class Audit:
         self.reported = reported
         """A checksum of each finding that was logged, in this process or an earlier one."""
         methods = [(name, value) for base in cls.__mro__ for name, value in vars(base).items() if functions_in(value)]
-        self._restored = Reach(cls, [value for name, value in methods if name in _RESTORERS], whole_classes=False)
+        self._restored = Reach(self._user, [value for name, value in methods if name in _RESTORERS], methods_of=cls)
         roots = {name: value for name, value in methods[::-1] if name not in _NOT_CALLED}
         roots = {name: value for name, value in roots.items() if type(value) is not classmethod}
-        self._called = Reach(cls, roots.values(), whole_classes=False)
-        self._later = Reach(cls, [value for name, value in roots.items() if name != "__init__"], whole_classes=False)
+        self._called = Reach(self._user, roots.values(), methods_of=cls)
+        self._later = Reach(self._user, [value for name, value in roots.items() if name != "__init__"], methods_of=cls)
         is_async = any(inspect.iscoroutinefunction(value) for _, value in methods)
         self._has_tasks = is_async and not _TASK_STARTERS.isdisjoint(reach.names)
         self._variables = {

@@ -11,7 +11,8 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ftray.features.durable.pickling.variables import UserCode, functions_in, is_library_file
+from ftray.base.origins import is_users_file
+from ftray.base.serialization.reached_code import UserCode, functions_in
 
 
 def threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
@@ -48,5 +49,5 @@ def tasks() -> Iterator[tuple[Any, str]]:
     """Yields each of the user's unfinished tasks on this thread's asyncio loop, and the name of what it runs."""
     for task in _all_tasks():
         code = getattr(task.get_coro(), "cr_code", None)
-        if code is not None and not is_library_file(code.co_filename):
+        if code is not None and is_users_file(code.co_filename):
             yield task, code.co_qualname

@@ -12,9 +12,10 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
+from ftray.base.serialization.places import UNBOUND
+from ftray.base.serialization.reached_code import Reach, UserCode, Variable, attribute_of, global_of
 from ftray.base.serialization.reductions import Call
 from ftray.features.durable.pickling.reductions import loaded_by
-from ftray.features.durable.pickling.variables import MISSING, Reach, UserCode, Variable, attribute_of, global_of
 
 _ACTOR = "actor"
 _MODULE = "module"
@@ -38,7 +39,7 @@ def can_be_sentinel(kind: type) -> bool:
 
 
 def is_sentinel(value: Any) -> bool:
-    return value is not MISSING and can_be_sentinel(type(value)) and not getattr(value, "__dict__", None)
+    return value is not UNBOUND and can_be_sentinel(type(value)) and not getattr(value, "__dict__", None)
 
 
 class Sentinels:
@@ -61,7 +62,7 @@ class Sentinels:
     def learn(self, kind: type) -> None:
         """Adds the sentinels of a class of which the state has an instance."""
         if self._user.has_class(kind):
-            self._add(kind, list(Reach(kind, [kind], whole_classes=True).variables.values()))
+            self._add(kind, list(Reach(UserCode(kind), [kind]).variables.values()))
         else:
             self._add(kind, [attribute_of(kind, name) for name, value in vars(kind).items() if type(value) is object])
         if kind.__module__ != "__main__" and can_be_sentinel(kind):
@@ -102,7 +103,7 @@ def find_sentinel(key: tuple[Any, ...], default: Any) -> Any:
         actor_class, searched = loading.get((object, {}))
         cls = actor_class if origin == _ACTOR else origin
         if cls not in searched:
-            searched[cls] = Reach(cls, [cls], whole_classes=True)
+            searched[cls] = Reach(UserCode(cls), [cls])
         variable = searched[cls].variables.get((kind, scope, name))
         if variable is None and kind == "class attribute":
             variable = attribute_of(cls, name)

@@ -27,7 +27,8 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from ftray.features.durable.pickling.variables import functions_in, is_library_file
+from ftray.base.origins import is_users_file
+from ftray.base.serialization.reached_code import functions_in
 
 log = logging.getLogger("ftray.durable")
 
@@ -194,7 +195,7 @@ def _counted(callback: Callable[..., Any], context: Context | None) -> Callable[
 
 
 def _may_release(callback: Callable[..., Any]) -> bool:
-    return any(x.__name__ in _RELEASES or not is_library_file(x.__code__.co_filename) for x in functions_in(callback))
+    return any(x.__name__ in _RELEASES or is_users_file(x.__code__.co_filename) for x in functions_in(callback))
 
 
 def _holds_of(primitive: Any) -> _Holds:

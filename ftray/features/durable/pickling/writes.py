@@ -15,8 +15,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from ftray.base.serialization.sources import codes_of
-from ftray.features.durable.pickling.variables import UserCode, Variable, attribute_of, closure_of, global_of
+from ftray.base.serialization.instructions import codes_of
+from ftray.base.serialization.reached_code import UserCode, Variable, attribute_of, closure_of, global_of
 
 _MUTATORS = frozenset((
     "append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "add",

@@ -5,11 +5,10 @@ Role: shell around the interpreter's frames. Off by default: it costs a microsec
 
 from __future__ import annotations
 
-import os
 import sys
 from types import FrameType
 
-_PACKAGE = os.path.abspath(__file__).rsplit(os.sep, 4)[0] + os.sep
+from ftray.base.origins import FTRAY_FOLDER
 
 
 def note_site(sites: dict[bytes, str], object_id: bytes) -> None:
@@ -20,6 +19,6 @@ def note_site(sites: dict[bytes, str], object_id: bytes) -> None:
 def call_site() -> str:
     """The innermost frame outside this package, or ''."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+    while frame is not None and frame.f_code.co_filename.startswith(FTRAY_FOLDER):
         frame = frame.f_back
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"
