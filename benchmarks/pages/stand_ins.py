@@ -15,6 +15,7 @@ from typing import Any
 from ftray.base.config import Config
 from ftray.base.wire.messages import ToolQuery, ToolReply
 from ftray.base.wire.metrics import PACKED, SAMPLE_INTERVAL_S
+from ftray.base.wire.queries import NamedQuery
 from ftray.base.wire.reactor import Reactor
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 
@@ -66,8 +67,9 @@ def main() -> None:
     @functools.cache
     def ask(what: str, text: str) -> tuple[str, bytes]:
         arguments = json.loads(text)
-        (reply,) = connection.query([(spec["endpoint"], what, arguments)], 30)
-        return reply.error, with_full_window(reply.payload, **arguments) if what == "utilization" else reply.payload
+        (reply,) = connection.ask([(spec["endpoint"], NamedQuery(what, arguments))], 30)
+        payload = reply.payload or b""
+        return reply.error, with_full_window(payload, **arguments) if what == "utilization" else payload
 
     nodes = {}
     for number in range(spec["count"]):

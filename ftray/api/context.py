@@ -28,11 +28,8 @@ from ftray.base.ids import (
     plain_resource,
     without_addresses,
 )
-from ftray.base.wire.handshake import ROLE_TOOL
-from ftray.base.wire.messages import Message, ToolQuery, ToolReply
 from ftray.base.wire.process_endpoints import parse_process_endpoint
-from ftray.base.wire.queries import NodeQuery, decode_json
-from ftray.base.wire.reactor import Link
+from ftray.base.wire.queries import NamedQuery, NodeQuery
 from ftray.exceptions import FtrayError, also
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.namespaces import HANDLES
@@ -269,49 +266,38 @@ def get_runtime_context() -> RuntimeContext:
 
 A = TypeVar("A")
 
-
-class _ToolLink:
-    def __init__(self, answer: Answer) -> None:
-        self.answer = answer
-
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply):
-            self.answer.give(message, bytes(payload))
-            link.close("answered")
-
-    def on_closed(self, link: Link, reason: str) -> None:
-        self.answer.fail(FtrayError(f"the raylet did not answer: {reason}"))
+ASK_TIMEOUT_S = 10.0
 
 
 def ask_node(query: NodeQuery[A]) -> A:
     """Sends a query to the local raylet and returns its answer. Raises FtrayError."""
-    return query.decode_answer(_exchange(query.what, query.wire_arguments()))
+    return query.decode_answer(_exchange(query))
 
 
 def ask_raylet(what: str, /, **arguments: Any) -> Any:
     """Like `ask_node`, for a query that is given by its name on the wire, and whose answer is JSON."""
-    return decode_json(_exchange(what, arguments))
+    return ask_node(NamedQuery(what, arguments))
 
 
-def _exchange(what: str, arguments: dict[str, Any]) -> bytes:
+def _exchange(query: NodeQuery[Any]) -> bytes:
+    from ftray.base.wire.node_calls import NodeCall, Timeouts  # Few programs need it.
+
     core = running_core()
+    runtime = core.runtime
     if core.is_client:
-        return core.on_cluster(_exchange, what, arguments)
-    if not core.runtime.raylet_endpoint:  # local mode
-        return json.dumps(core.ask_node(what, arguments)).encode()
+        return core.on_cluster(_exchange, query)
+    if not runtime.raylet_endpoint:  # local mode
+        return json.dumps(core.ask_node(query.what, query.wire_arguments())).encode()
     answer = Answer()
-    with core.runtime.lock:
-        link = core.runtime.reactor.connect(core.runtime.raylet_endpoint, ROLE_TOOL, _ToolLink(answer))
-        link.send(ToolQuery(1, what, arguments))
-        core.runtime.flush()
-    block(core.runtime.reactor, answer.waiter, 10.0)
-    if answer.error is not None:
-        raise answer.error
-    if answer.message is None:
-        raise FtrayError("the raylet did not answer within 10 s")
-    if answer.message.error:
-        raise FtrayError(answer.message.error)
-    return bytes(answer.payload)
+    with runtime.lock:
+        NodeCall(runtime.reactor, runtime.raylet_endpoint, query, Timeouts(ASK_TIMEOUT_S, ASK_TIMEOUT_S), answer.give)
+        runtime.flush()
+    if not block(runtime.reactor, answer.waiter, ASK_TIMEOUT_S):
+        raise FtrayError(f"the raylet did not answer within {ASK_TIMEOUT_S:g} s")
+    reply = answer.message
+    if reply.error:
+        raise FtrayError(f"the raylet did not answer: {reply.error}" if reply.payload is None else reply.error)
+    return bytes(reply.payload)
 
 
 def nodes() -> list[dict[str, Any]]:

@@ -422,9 +422,9 @@ class Raylet:
         from ftray.raylet.admin.exposure import exposed_copies
         from ftray.raylet.admin.local_status import LocalStatus
         from ftray.raylet.admin.log_queries import LogQueries
+        from ftray.raylet.admin.node_calls import QueryRelay
         from ftray.raylet.admin.object_copies import on_object_copies
         from ftray.raylet.admin.queries import StateQueries, on_stop
-        from ftray.raylet.admin.query_relay import QueryRelay
         from ftray.raylet.admin.reclaim import Reclaimer
 
         reactor = self.reactor

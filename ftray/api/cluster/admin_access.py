@@ -10,10 +10,11 @@ from typing import Any
 
 import msgspec
 
+from ftray.base.wire.node_calls import NodeReply
+from ftray.base.wire.queries import NodeQuery
 from ftray.driver.local.core import LocalCore
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, Tables
-from ftray.operations.admin.node_queries import NodeReply
 from ftray.owner.shell.core import Core
 
 
@@ -49,7 +50,7 @@ class _ProxiedConnection(ClusterConnection):
     read = _proxied("read")
     read_all = _proxied("read_all")
     read_tables = _proxied("read_tables")
-    query = _proxied("query")
+    ask = _proxied("ask")
     why_no_leader = _proxied("why_no_leader")
 
     def __init__(self, core: Core, timeout_s: float) -> None:
@@ -93,14 +94,10 @@ class _LocalConnection(ClusterConnection):
     def heads(self) -> tuple[str, tuple[str, ...]]:
         return "", ()
 
-    def query(
-        self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float, connect_timeout_s: float = 0.0
-    ) -> list[NodeReply]:
+    def ask(self, queries: Sequence[tuple[str, NodeQuery[Any]]], *timeouts: Any, **more: Any) -> list[NodeReply[Any]]:
         """Raises FtrayError for a query that needs a real node."""
-        replies = [NodeReply() for _ in queries]
-        for (_, what, arguments), reply in zip(queries, replies):
-            reply.payload = msgspec.json.encode(self._core.ask_node(what, arguments))
-        return replies
+        ask_node = self._core.ask_node
+        return [NodeReply(x, "", msgspec.json.encode(ask_node(x.what, x.wire_arguments()))) for _, x in queries]
 
     def close(self) -> None:
         """Does nothing: there is no link."""

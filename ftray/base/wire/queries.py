@@ -76,6 +76,20 @@ class NodeQuery(TypedQuery[A]):
         return cast(A, decode_json(payload))
 
 
+class NamedQuery(NodeQuery[Any]):
+    """Any query to a node, given by its name on the wire and its arguments."""
+
+    name: str
+    arguments: dict[str, Any] = {}
+
+    @property
+    def what(self) -> str:  # type: ignore[override]
+        return self.name
+
+    def wire_arguments(self) -> dict[str, Any]:
+        return self.arguments
+
+
 class StructQuery(NodeQuery[A]):
     """A `NodeQuery` whose answer is built of structs, and validated by the caller."""
 

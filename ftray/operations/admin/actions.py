@@ -17,7 +17,7 @@ from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KillActor, Ma
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.connection import ClusterConnection
-from ftray.operations.admin.nodes import Nodes, describe_unanswered
+from ftray.operations.admin.nodes import describe_unanswered, read_view
 from ftray.operations.admin.state import ClusterState
 
 
@@ -46,11 +46,8 @@ def cancel_task(connection: ClusterConnection, task_id: str, force: bool = False
         raise FtrayError(f"{task['name']} is an actor's constructor, which cannot be cancelled: use `ftray kill-actor`")
     if task["state"] in (FINISHED, FAILED):
         return result
-    nodes = Nodes(connection, connection.timeout_s)
-    view = nodes.view()
-    view.nodes[:] = [node for node in view.nodes if node.node_id.hex() == task["owner_node_id"]]
-    query = CancelAtOwner(task["task_id"], force, task["owner_pid"])
-    ((_, answer),) = nodes.ask_some(view, lambda node: query)
+    view = read_view(connection).only(lambda node_id: node_id == task["owner_node_id"])
+    ((_, answer),) = view.ask_some(CancelAtOwner(task["task_id"], force, task["owner_pid"]))
     owner = answer["processes"][0]
     if owner["answer"] is None:
         raise FtrayError(f"the task's owner, {owner['kind']} {owner['pid']}, did not confirm: {owner['error']}")

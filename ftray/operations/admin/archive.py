@@ -14,6 +14,7 @@ from ftray.base.wire.node_queries import ListArchivedLogs, ReadArchivedLog, Read
 from ftray.base.wire.queries import NodeQuery
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.nodes import serving_endpoint
 
 A = TypeVar("A")
 
@@ -27,12 +28,11 @@ class ArchiveReader:
         self, connection: ClusterConnection, nodes: Collection[NodeRecord], silent: Collection[str] = ()
     ) -> None:
         self._connection = connection
-        serving, heads = connection.heads()
-        if not serving.startswith("tcp:"):
-            serving = (connection.address.session or {}).get("raylet_endpoint", serving)
         live = {node.endpoint for node in nodes if node.state is NodeState.ALIVE}
         gone = {node.endpoint for node in nodes} - live
-        self._heads = [each for each in heads if each not in gone and each not in silent] or [serving]
+        self._heads = [each for each in connection.heads()[1] if each not in gone and each not in silent] or [
+            serving_endpoint(connection)
+        ]
 
     def files(self, node_ids: Sequence[str], glob: str) -> list[LogCopy]:
         """The files whose names match, without their data."""

@@ -19,6 +19,7 @@ from ftray.base import system
 from ftray.base.config import Config, config_from, settings_of_cluster
 from ftray.base.token_variables import given_token
 from ftray.base.wire.handshake import ANY_CLUSTER
+from ftray.base.wire.node_calls import NodeReply, Timeouts
 from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.reactor import CANNOT_CONNECT, Reactor
 from ftray.base.wire.tls_setting import tls_dir_of
@@ -34,7 +35,7 @@ from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLUSTER, Namespace
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.operations.admin.node_queries import KeptLinks, NodeReply, TypedReply, ask_with, query_nodes
+from ftray.operations.admin.node_queries import KeptLinks, query_nodes
 from ftray.raylet.session.addresses import AUTO, describe_local_clusters, sessions_at
 from ftray.raylet.session.folders import find_sessions
 from ftray.raylet.session.spec import endpoints_of
@@ -311,22 +312,16 @@ class ClusterConnection:
         queries: Sequence[tuple[str, NodeQuery[A]]],
         timeout_s: float,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    ) -> list[TypedReply[A]]:
+        is_abandoned: Callable[[], bool] | None = None,
+    ) -> list[NodeReply[A]]:
         """Sends each `(endpoint, query)` to its raylet, and returns the replies in order.
 
         Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
         asked through a head, so it may get a query twice. One that is frozen or cut off costs only `connect_timeout_s`.
+        Once `is_abandoned()`, the nodes stop and this raises FtrayError.
         """
-        return ask_with(lambda named: self.query(named, timeout_s, connect_timeout_s), queries)
-
-    def query(
-        self,
-        queries: Sequence[tuple[str, str, dict[str, Any]]],
-        timeout_s: float,
-        connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    ) -> list[NodeReply]:
-        """Like `ask`, for queries that are given as `(endpoint, name on the wire, arguments)`."""
-        return query_nodes(self._reactor, self._gcs, self.wait, queries, timeout_s, connect_timeout_s, self.kept_links)
+        timeouts = Timeouts(timeout_s, min(connect_timeout_s, timeout_s))
+        return query_nodes(self._gcs, self.wait, queries, timeouts, self.kept_links, is_abandoned)
 
     @contextmanager
     def locked(self) -> Iterator[GcsClient]:

@@ -17,6 +17,7 @@ from ftray.gcs.state.namespaces import JOB_FILES
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.jobs import JobTable
+from ftray.operations.admin.nodes import ClusterView, live_nodes
 
 NODE_TIMEOUT_S = 10.0
 LIST_TIMEOUT_S = 120.0
@@ -37,24 +38,20 @@ class JobFiles:
         owners, attempts = self._table.owners_of_files(job_id)
         home = attempts[-1].node_id if attempts else b""
         known: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES)
-        nodes = [node for node in known.values() if node.state is NodeState.ALIVE]
+        view = ClusterView(self._connection, LIST_TIMEOUT_S, live_nodes(known.values()))
         origins = self._origins(owners)
         query = ListJobFiles(owners, tuple(paths), tuple(origin for _, origin in origins))
         found: dict[tuple[str, str, str, str], tuple[int, str]] = {}
         listed: set[tuple[str, str]] = set()
         expired: set[tuple[str, str]] = set()
-        errors: dict[str, str] = {}
-        for node, reply in zip(nodes, self._connection.ask([(x.endpoint, query) for x in nodes], LIST_TIMEOUT_S)):
-            if reply.error:
-                errors[node.node_id.hex()] = reply.error
-                continue
-            answer = reply.answer()
+        for node, answer in view.ask(query):
             expired.update((owner, origin) for owner, origin in answer["expired"])
             for owner, origin, written in answer["folders"]:
                 listed.add((owner, origin))
                 for copy, path, size_bytes in written:  # During a drain, two nodes have the folder.
                     found.setdefault((owner, origin, copy, path), (size_bytes, node.node_id.hex()))
 
+        errors = {row["node_id"]: row["error"] for row in view.unanswered}
         problems = self._forgotten(owners)
         if not all(attempt.keeps_files for attempt in attempts):
             problems.append(

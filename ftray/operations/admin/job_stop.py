@@ -14,7 +14,7 @@ from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.job_records import PENDING, RUNNING
 from ftray.operations.admin.jobs import JobTable, not_found
-from ftray.operations.admin.nodes import Nodes
+from ftray.operations.admin.nodes import read_view
 
 NOTICE_TIMEOUT_S = 1.0
 """A node that misses the notice gives its workers the time that they have at any job's end."""
@@ -35,8 +35,8 @@ def stop_job(connection: ClusterConnection, job_id: str, grace_s: float | None =
         raise not_found(job_id)
     if job["status"] not in (PENDING, RUNNING):
         return False
-    nodes = Nodes(connection, connection.timeout_s)
-    endpoints = {node.node_id.hex(): nodes.endpoint(node) for node in nodes.view().nodes}
+    view = read_view(connection)
+    endpoints = {node.node_id.hex(): view.endpoint(node) for node in view.nodes}
     notice = StopJobs(job["job_ids"], grace_s, submitted=job["type"] == "SUBMISSION")
     if job["job_ids"]:
         connection.ask([(each, notice) for each in endpoints.values()], NOTICE_TIMEOUT_S)

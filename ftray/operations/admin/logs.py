@@ -23,7 +23,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.operations.admin.archive import ArchiveReader
 from ftray.operations.admin.connection import ClusterConnection
-from ftray.operations.admin.nodes import describe_unanswered, names_of_node
+from ftray.operations.admin.nodes import Answers, ClusterView, describe_unanswered, live_nodes, names_of_node
 from ftray.operations.admin.state import ClusterState
 from ftray.raylet.session.log_folder import CHUNK_BYTES, check_request, chunk_of_copy, list_files, read_chunk
 from ftray.raylet.session.log_folder import LogChunk as LogChunk
@@ -112,7 +112,7 @@ class ClusterLogs:
         if not isinstance(glob, str) or len(glob) > GLOB_CHARS_MAX:
             raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
         matches = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
-        nodes = [each for each in matches if each.state is NodeState.ALIVE]
+        nodes = live_nodes(matches)
         listing, silent = self._list_live(nodes, glob)
         dead = {each.node_id.hex(): each for each in matches if each.state is not NodeState.ALIVE}
         archive = ArchiveReader(self._connection, self._records, silent)
@@ -134,23 +134,17 @@ class ClusterLogs:
 
     def _list_live(self, nodes: Sequence[NodeRecord], glob: str) -> tuple[LogListing, Sequence[str]]:
         """The files of live nodes, and the endpoints of those that did not answer."""
-        remote = [each for each in nodes if each.node_id.hex() != self._local_id]
-        queries = [(each.endpoint, ListLogs(glob)) for each in remote]
-        replies = dict(zip((each.node_id for each in remote), self._connection.ask(queries, self._timeout_s)))
-        listing = LogListing([], [], {})
-        for record in nodes:
-            where = {"node_id": record.node_id.hex(), "hostname": record.hostname}
-            reply = replies.get(record.node_id)
-            if reply is not None and reply.error:
-                listing.unanswered.append({**where, "error": reply.error})
-                continue
-            folder = self._local_folder
-            answer: LogFiles = (
-                reply.answer() if reply is not None else {"directory": folder, "files": list_files(folder)}
-            )
+        view = ClusterView(self._connection, self._timeout_s, [x for x in nodes if x.node_id.hex() != self._local_id])
+        folder = self._local_folder
+        local: Answers[LogFiles] = [
+            (x, {"directory": folder, "files": list_files(folder)}) for x in nodes if x.node_id.hex() == self._local_id
+        ]
+        listing = LogListing([], view.unanswered, {})
+        for node, answer in local + view.ask(ListLogs(glob)):
+            where = {"node_id": node.node_id.hex(), "hostname": node.hostname}
             listing.directories[where["node_id"]] = answer["directory"]
             listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
-        return listing, [each.endpoint for each in remote if replies[each.node_id].error]
+        return listing, [x.endpoint for x in nodes if x.node_id.hex() not in listing.directories]
 
     def find(
         self,
@@ -262,7 +256,7 @@ class ClusterLogs:
 
     def _node(self, node: str) -> NodeRecord:
         matches = self._nodes(node)
-        first, *others = [each for each in matches if each.state is NodeState.ALIVE] or matches
+        first, *others = live_nodes(matches) or matches
         if others:
             raise ValueError(f"{node!r} matches {1 + len(others)} nodes: give the id of one")
         return first

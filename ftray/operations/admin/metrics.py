@@ -10,7 +10,7 @@ import base64
 import math
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
@@ -19,11 +19,12 @@ from ftray.base.wire.metrics import NODE_FIELDS, PACKED, SAMPLE_INTERVAL_S, SAMP
 from ftray.base.wire.node_queries import GetMetrics, GetUtilization, ListTasks
 from ftray.base.wire.queries import NodeQuery
 from ftray.exceptions import GcsUnavailableError
-from ftray.gcs.state.tables import NodeRecord, NodeState, Table
+from ftray.gcs.state.tables import NodeRecord, Table
 from ftray.operations.admin.archive import ArchiveReader
 from ftray.operations.admin.autoscaling import read_status
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.metric_families import Family, build
+from ftray.operations.admin.nodes import ClusterView, live_nodes
 
 A = TypeVar("A")
 
@@ -41,7 +42,7 @@ def collect(connection: ClusterConnection) -> list[Family]:
         autoscaler = read_status(connection, TIMEOUT_S)
     except GcsUnavailableError:
         return build(None, {}, {}, {})
-    endpoints = {node.node_id.hex(): node.endpoint for node in _live(tables[Table.NODES].values())}
+    endpoints = {node.node_id.hex(): node.endpoint for node in live_nodes(tables[Table.NODES].values())}
     serving, heads = connection.heads()
     of_nodes: tuple[NodeQuery[Any], ...] = (GetMetrics(), ListTasks())
     asked = [(at, query) for at in endpoints.values() for query in of_nodes]
@@ -50,7 +51,7 @@ def collect(connection: ClusterConnection) -> list[Family]:
 
     def answer(endpoint: str, kind: type[NodeQuery[A]]) -> A | None:
         reply = replies[endpoint, kind.what]
-        return None if reply.error else kind.decode_answer(reply.payload)
+        return None if reply.error else kind.decode_answer(reply.payload or b"")
 
     return build(
         {table: list(records.values()) for table, records in tables.items()},
@@ -83,19 +84,17 @@ def utilization(connection: ClusterConnection, window_s: float = math.inf, node_
     dead. All times are on the caller's clock. Raises GcsUnavailableError."""
     records = connection.read_all(Table.NODES, cached=True).values()
     nodes = {each.node_id.hex(): each for each in records if each.node_id.hex().startswith(node_id)}
-    live = _live(nodes.values())
+    live = live_nodes(nodes.values())
     window_s = min(window_s, SAMPLES_KEPT * SAMPLE_INTERVAL_S * 1.25)  # A tick may come late for each sample.
     points = max(POINTS_MIN, SAMPLES_SUMMED_MAX // max(len(live), 1))
     stride = math.ceil(window_s / SAMPLE_INTERVAL_S / points) or 1
     now_s = time.time()
-    query = GetUtilization(window_s, stride)
-    series: dict[str, NodeSamples] = {}
-    unanswered = []
-    for node, reply in zip(live, connection.ask([(x.endpoint, query) for x in live], TIMEOUT_S)):
-        if reply.error:
-            unanswered.append({"node_id": node.node_id.hex(), "error": reply.error})
-        else:
-            series[node.node_id.hex()] = NodeSamples.of(node, base64.b64decode(reply.answer()["packed"]), now_s)
+    view = ClusterView(connection, TIMEOUT_S, live)
+    series = {
+        node.node_id.hex(): NodeSamples.of(node, base64.b64decode(answer["packed"]), now_s)
+        for node, answer in view.ask(GetUtilization(window_s, stride))
+    }
+    unanswered = [{"node_id": row["node_id"], "error": row["error"]} for row in view.unanswered]
     latest = {key: each.row(-1) for key, each in series.items()}
     archive = ArchiveReader(connection, records, [nodes[each["node_id"]].endpoint for each in unanswered])
     for key, copy in archive.samples([x for x in nodes if x not in series], window_s, stride).items():
@@ -131,7 +130,3 @@ def sum_samples(nodes: Sequence[NodeSamples], now_s: float, step_s: float, windo
             _, cpu, *sums = map(sum, [*zip(*shared.values())][:NODE_FIELDS])
             rows.append(Sample(time_s, cpu / len(shared), *sums, *map(sum, [*zip(*part)][NODE_FIELDS:])).row())
     return rows
-
-
-def _live(nodes: Iterable[NodeRecord]) -> list[NodeRecord]:
-    return [node for node in nodes if node.state is NodeState.ALIVE]

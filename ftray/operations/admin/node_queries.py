@@ -12,16 +12,13 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
-
-import msgspec
+from typing import Any, Generic, TypeVar
 
 from ftray.base import system
 from ftray.base.wire import node_queries as q
-from ftray.base.wire.handshake import ROLE_TOOL
-from ftray.base.wire.messages import Message, ToolQuery, ToolReply
+from ftray.base.wire.node_calls import NodeCall, NodeLink, NodeReply, Timeouts
 from ftray.base.wire.queries import NodeQuery
-from ftray.base.wire.reactor import Link, Reactor
+from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.wait_queries import FactsWanted
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
@@ -31,8 +28,6 @@ A = TypeVar("A")
 RELAY_AFTER_S = 0.25
 QUERIES_AT_ONCE = 128
 """Each takes up to four descriptors, and the usual limit of a process is 1,024."""
-SCAN_S = 0.02
-"""How often the timeouts of the running queries are checked."""
 KEPT_FOR = frozenset(
     kind.what
     for kind in (
@@ -45,256 +40,122 @@ KEPT_QUERIES_MIN = 32
 KEPT_IDLE_S = 120.0
 
 
-class NodeReply:
-    """The reply to one query of a raylet: `error`, or else the JSON in `payload`."""
-
-    def __init__(self) -> None:
-        self.done = False
-        self.error = ""
-        self.payload = b""
-
-    def json(self) -> Any:
-        """The decoded reply. Raises FtrayError if there is none."""
-        if self.error:
-            raise FtrayError(self.error)
-        return msgspec.json.decode(self.payload) if self.payload else None
-
-    def fail(self, error: str) -> None:
-        if not self.done:
-            self.error = error
-            self.done = True
-
-
-class TypedReply(NamedTuple, Generic[A]):
-    """The reply to a declared query: `error`, or else an answer."""
-
-    query: NodeQuery[A]
-    error: str
-    payload: bytes
-
-    def answer(self) -> A:
-        """Decodes the answer. Raises FtrayError if there is none, and ValueError if it is malformed."""
-        if self.error:
-            raise FtrayError(self.error)
-        return self.query.decode_answer(self.payload)
-
-
-def ask_with(
-    send: Callable[[list[tuple[str, str, dict[str, Any]]]], list[NodeReply]],
-    queries: Sequence[tuple[str, NodeQuery[A]]],
-) -> list[TypedReply[A]]:
-    """Sends each `(endpoint, query)` through a function that takes queries by their names on the wire."""
-    replies = send([(endpoint, query.what, query.wire_arguments()) for endpoint, query in queries])
-    return [TypedReply(query, reply.error, reply.payload) for (_, query), reply in zip(queries, replies)]
-
-
-class _Channel:
-    """A link to a raylet, and the routes that await their replies on it."""
-
-    def __init__(self, reactor: Reactor, endpoint: str, kept: bool) -> None:
-        """Raises OSError or ValueError."""
-        self.kept = kept
-        self.opened = False
-        self.used_s = system.monotonic()
-        self._routes: dict[int, _Route] = {}
-        self._requests = 0
-        self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
-
-    def send(self, route: _Route, what: str, arguments: dict[str, Any]) -> None:
-        self._requests += 1
-        self._routes[self._requests] = route
-        self.link.send(ToolQuery(self._requests, what, arguments))
-
-    def close(self, reason: str) -> None:
-        self.link.close(reason)
-        self.on_closed(self.link, reason)
-
-    def _on_open(self, link: Link) -> None:
-        self.opened = True
-
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply) and (route := self._routes.pop(message.request, None)) is not None:
-            route.finish(message.error, bytes(payload))
-
-    def on_closed(self, link: Link, reason: str) -> None:
-        while self._routes:
-            self._routes.popitem()[1].finish(reason)
-
-
 class KeptLinks:
     """Links that concurrent and later queries share. They use at most half of the process's descriptors."""
 
     def __init__(self) -> None:
-        self._channels: dict[str, _Channel] = {}
+        self._links: dict[str, NodeLink] = {}
+        self._used_s: dict[str, float] = {}
         limit = system.descriptor_limit()
         self._count_max = limit // 2 - 4 * QUERIES_AT_ONCE if limit >= 0 else math.inf
 
-    def channel(self, reactor: Reactor, endpoint: str) -> _Channel:
+    def connect(self, reactor: Reactor, endpoint: str) -> NodeLink:
         """Raises OSError or ValueError."""
-        channel = self._channels.get(endpoint)
-        if channel is None or channel.link.closed:
-            channel = _Channel(reactor, endpoint, kept=channel is not None or len(self._channels) < self._count_max)
-            if channel.kept:
-                self._channels[endpoint] = channel
-        channel.used_s = system.monotonic()
-        return channel
+        link = self._links.get(endpoint)
+        if link is None or link.link.closed:
+            link = NodeLink(reactor, endpoint, is_shared=link is not None or len(self._links) < self._count_max)
+        if link.is_shared:
+            self._links[endpoint] = link
+            self._used_s[endpoint] = system.monotonic()
+        return link
 
     def close_idle(self) -> None:
-        """A firewall may have forgotten them, or their node may be gone."""
+        """Closes the links that were not used for long. A firewall may have forgotten them, or their node be gone."""
         since_s = system.monotonic() - KEPT_IDLE_S
-        for endpoint in [key for key, each in self._channels.items() if each.used_s < since_s]:
-            self._channels.pop(endpoint).close("the link is idle")
+        for endpoint in [key for key, used_s in self._used_s.items() if used_s < since_s]:
+            del self._used_s[endpoint]
+            self._links.pop(endpoint).close("the link is idle")
 
 
-class _Route:
-    """One way to a raylet, direct or through a head. `on_done` is called when it has a reply or has failed."""
-
-    def __init__(
-        self, connect: Callable[[], _Channel], what: str, arguments: dict[str, Any], on_done: Callable[[], None]
-    ) -> None:
-        self.reply = NodeReply()
-        self._on_done = on_done
-        self.answered = False
-        self._channel: _Channel | None = None
-        try:
-            self._channel = channel = connect()
-        except (OSError, ValueError) as error:
-            self.reply.fail(f"cannot connect: {error}")
-        else:
-            channel.send(self, what, arguments)
-
-    @property
-    def opened(self) -> bool:
-        return self._channel is not None and self._channel.opened
-
-    @property
-    def lost_kept_link(self) -> bool:
-        """The link may have closed long ago, with a former node at that address, or for another query's timeout."""
-        return (
-            self._channel is not None and self._channel.kept and self.opened and self.reply.done and not self.answered
-        )
-
-    def finish(self, error: str, payload: bytes | None = None) -> None:
-        if not self.reply.done:
-            self.reply.payload = payload or b""
-            self.answered = payload is not None
-            self.reply.fail(error)
-            self._on_done()
-
-    def end(self, reason: str, timed_out: bool = False) -> None:
-        self.reply.fail(reason)
-        if self._channel is not None and (timed_out or not self._channel.kept):
-            self._channel.close(reason)
-
-
-class _Query:
-    """One query to a raylet: the direct route, and a relay through a head if that does not open at once."""
+class _Query(Generic[A]):
+    """One query to a raylet: a direct call, and a call through a head if the direct link does not open at once."""
 
     def __init__(
         self,
-        reactor: Reactor,
+        gcs: GcsClient,
         endpoint: str,
-        what: str,
-        arguments: dict[str, Any],
-        timeout_s: float,
-        connect_timeout_s: float,
+        query: NodeQuery[A],
+        timeouts: Timeouts,
         kept: KeptLinks | None,
-        on_news: Callable[[], None],
+        done: Callable[[NodeReply[A]], None],
     ) -> None:
-        self._reactor = reactor
-        self._began_s = system.monotonic()
-        self._on_news = on_news
+        self._gcs = gcs
         self._endpoint = endpoint
-        self._what = what
-        self._arguments = arguments
-        self._timeout_s = timeout_s
-        self._connect_timeout_s = connect_timeout_s
-        self._connect = partial(_Channel, reactor, endpoint, False)
-        first = partial(kept.channel, reactor, endpoint) if kept is not None and what in KEPT_FOR else self._connect
-        self._routes = [_Route(first, what, arguments, on_news)]
-        self._relay_decided = False
+        self._query = query
+        self._timeouts = timeouts
+        self._done = done
+        self._began_s = system.monotonic()
+        connect = kept.connect if kept is not None and query.what in KEPT_FOR else NodeLink
+        self._direct = NodeCall(gcs.reactor, endpoint, query, timeouts, self._on_reply, connect)
+        self._relayed: NodeCall[Any] | None = None
+        self._timer = gcs.reactor.call_later(RELAY_AFTER_S * 1000, self._relay)
 
-    def advance(self, now_s: float, head: str) -> NodeReply | None:
-        """The reply, or None while a route may still succeed. `head` would relay the query."""
-        direct = self._routes[0]
-        age_s = now_s - self._began_s
-        if direct.lost_kept_link and age_s < self._timeout_s:
-            direct = self._routes[0] = _Route(self._connect, self._what, self._arguments, self._on_news)
-            self._relay_decided = False
-        if not self._relay_decided:
-            if not (direct.opened or direct.reply.done or age_s >= min(RELAY_AFTER_S, self._timeout_s)):
-                return None
-            self._relay_decided = True
-            if not direct.opened and head and self._endpoint != head and self._endpoint.startswith("tcp:"):
-                relay = q.Relay(self._endpoint, self._what, self._arguments, self._timeout_s, self._connect_timeout_s)
-                connect = partial(_Channel, self._reactor, head, False)
-                self._routes.append(_Route(connect, relay.what, relay.wire_arguments(), self._on_news))
-        for route in self._routes:
-            if age_s >= (limit_s := self._timeout_s if route.opened else self._connect_timeout_s):
-                route.end(f"no reply within {limit_s:g} s", timed_out=not route.reply.done)
-        return self._outcome()
+    def _relay(self) -> None:
+        head = self._gcs.served_by
+        can_relay = head not in ("", self._endpoint) and self._endpoint.startswith("tcp:")
+        if can_relay and self._relayed is None and not self._direct.has_opened:
+            relay = q.Relay.of(self._endpoint, self._query, self._timeouts.reply_s, self._timeouts.connect_s)
+            timeouts = self._timeouts._replace(elapsed_s=system.monotonic() - self._began_s)
+            self._relayed = NodeCall(self._gcs.reactor, head, relay, timeouts, self._on_reply)
 
-    def _outcome(self) -> NodeReply | None:
-        direct = self._routes[0]
-        last = self._routes[-1]
-        if direct.answered or (direct.opened and direct.reply.done):
-            return direct.reply
-        if last.answered and not last.reply.error:
-            return last.reply
-        if not all(route.reply.done for route in self._routes):
-            return None
-        return last.reply if last.answered else direct.reply
+    def _on_reply(self, _: object) -> None:
+        self._relay()
+        if (reply := self._outcome()) is not None:
+            self.cancel()
+            self._done(reply._replace(query=self._query))
 
-    def close(self) -> None:
-        for route in self._routes:
-            route.end("the query has ended")
+    def _outcome(self) -> NodeReply[Any] | None:
+        """The reply, or None while one of the calls may still succeed."""
+        direct = self._direct.reply
+        if self._relayed is None or (direct is not None and self._direct.has_opened):
+            return direct
+        relayed = self._relayed.reply
+        if relayed is None or not relayed.error:
+            return relayed
+        return relayed if direct is not None and relayed.payload is not None else direct
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+        self._direct.cancel()
+        if self._relayed is not None:
+            self._relayed.cancel()
 
 
 def query_nodes(
-    reactor: Reactor,
     gcs: GcsClient,
-    drive: Callable[[Callable[[], bool], float], None],
-    queries: Sequence[tuple[str, str, dict[str, Any]]],
-    timeout_s: float,
-    connect_timeout_s: float,
-    kept: KeptLinks | None = None,
-) -> list[NodeReply]:
-    """See `ClusterConnection.query`. `drive(done, timeout_s)` runs the reactor until `done()` or the timeout."""
-    limits_s = timeout_s, min(connect_timeout_s, timeout_s)
+    wait: Callable[[Callable[[], bool], float], None],
+    queries: Sequence[tuple[str, NodeQuery[A]]],
+    timeouts: Timeouts,
+    kept: KeptLinks | None,
+    is_abandoned: Callable[[], bool] | None,
+) -> list[NodeReply[A]]:
+    """See `ClusterConnection.ask`. `wait(done, timeout_s)` runs the reactor until `done()` or the timeout."""
+    reactor = gcs.reactor
     waiting = deque(enumerate(queries))
-    running: dict[int, _Query] = {}
-    replies: dict[int, NodeReply] = {}
-    news: list[int] = []
-    scan_s = 0.0
+    running: dict[int, _Query[A]] = {}
+    replies: dict[int, NodeReply[A]] = {}
     if kept is not None:
         with reactor.lock:
             kept.close_idle()
         kept = kept if len(queries) >= KEPT_QUERIES_MIN else None
 
-    def advance(number: int, query: _Query) -> None:
-        if (reply := query.advance(system.monotonic(), gcs.served_by)) is not None:
-            replies[number] = reply
-            running.pop(number).close()
+    def on_reply(number: int, reply: NodeReply[A]) -> None:
+        del running[number]
+        replies[number] = reply
 
-    def advance_all() -> bool:
-        nonlocal scan_s
-        if (now_s := system.monotonic()) >= scan_s:
-            scan_s = now_s + SCAN_S
-            news.extend(running)
-        while news:
-            if (number := news.pop()) in running:
-                advance(number, running[number])
+    def start_more() -> bool:
+        if is_abandoned is not None and is_abandoned():
+            raise FtrayError("the query was abandoned")
         while waiting and len(running) < QUERIES_AT_ONCE:
             number, asked = waiting.popleft()
-            running[number] = _Query(reactor, *asked, *limits_s, kept, partial(news.append, number))
-            advance(number, running[number])
+            running[number] = _Query(gcs, *asked, timeouts, kept, partial(on_reply, number))
         reactor.flush_dirty()  # A query on an open link causes no event.
-        return not running
+        return not running and not waiting
 
     try:
-        drive(advance_all, math.inf)
+        wait(start_more, math.inf)
     finally:
         with reactor.lock:
             for query in running.values():
-                query.close()
+                query.cancel()
     return [replies[number] for number in range(len(queries))]

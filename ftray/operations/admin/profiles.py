@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from ftray.base.wire.node_queries import GetStacks, TakeProfile
 from ftray.base.wire.profiles import DURATION_MAX_S, FINISH_S, PROCESSES_MAX, RATE_MAX_HZ
@@ -16,19 +15,15 @@ from ftray.base.wire.task_reports import RUNNING, SUBMITTED_TO_WORKER
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, Table
 from ftray.operations.admin.actions import NotFoundError
-from ftray.operations.admin.connection import CONNECT_TIMEOUT_S, ClusterConnection
+from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.flame_graph import FlameGraph
 from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.kinds import kind_of
-from ftray.operations.admin.node_queries import TypedReply, ask_with, query_nodes
-from ftray.operations.admin.nodes import Nodes, describe_unanswered
+from ftray.operations.admin.nodes import describe_unanswered, process_rows, read_view
 from ftray.operations.admin.rows import Row
 from ftray.operations.admin.state import ClusterState
 from ftray.operations.admin.usage import ClusterUsage
 from ftray.operations.admin.user_frames import is_job_guard, user_part
-
-if TYPE_CHECKING:
-    from ftray.base.wire.query_answers import Profile
 
 KINDS = ("job", "actor", "worker", "task")
 PID_DIGITS_MAX = 7
@@ -127,20 +122,9 @@ def _job_target(connection: ClusterConnection, row: Row) -> Target:
 
 def stacks(connection: ClusterConnection, target: Target, node_id: str = "") -> Row:
     """Like `ClusterState.stacks`, for a target."""
-    nodes = Nodes(connection, connection.timeout_s)
-    view = nodes.view()
     hosts = {each["node_id"] for each in target.processes.values()}
-    view.nodes[:] = [
-        node
-        for node in view.nodes
-        if (target.job_ids or node.node_id.hex() in hosts) and node.node_id.hex().startswith(node_id.lower())
-    ]
-    answers = nodes.ask(view, GetStacks(ids=list(target.processes), job_ids=list(target.job_ids)))
-    processes = [
-        row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
-        for node, answer in answers
-        for row in answer["processes"]
-    ]
+    view = read_view(connection).only(lambda x: bool(target.job_ids or x in hosts) and x.startswith(node_id.lower()))
+    processes = process_rows(view.ask(GetStacks(ids=list(target.processes), job_ids=list(target.job_ids))))
     if not processes:
         raise FtrayError(_nothing_found(target, list(map(describe_unanswered, view.unanswered))))
     return {"node_id": processes[0]["node_id"], "processes": processes, **target.describe(), **view.caveats()}
@@ -162,7 +146,7 @@ def profile(
     duration_s: int,
     cpu_only: bool = False,
     everything: bool = False,
-    is_abandoned: Callable[[], bool] = lambda: False,
+    is_abandoned: Callable[[], bool] | None = None,
 ) -> Row:
     """Samples a target. The answer has the `boxes` of a flame graph, and the innermost `lines`.
 
@@ -175,20 +159,13 @@ def profile(
     for worker_id, process in processes.items():
         by_node.setdefault(process["node_id"], []).append(worker_id)
     rate_hz = max(RATE_MIN_HZ, min(RATE_MAX_HZ, NODE_RATE_HZ // max(map(len, by_node.values()), default=1)))
-    nodes = Nodes(connection, connection.timeout_s)
-    view = nodes.view()
-    asked = [node for node in view.nodes if node.node_id.hex() in by_node]
-    queries = [
-        (nodes.endpoint(x), TakeProfile(by_node[x.node_id.hex()], duration_s, rate_hz, not cpu_only)) for x in asked
-    ]
+    view = read_view(connection).only(by_node.__contains__)
+    view.timeout_s = duration_s + FINISH_S
+    view.unanswered += unanswered
+    answers = view.ask(lambda x: TakeProfile(by_node[x.node_id.hex()], duration_s, rate_hz, not cpu_only), is_abandoned)
     graph = FlameGraph()
     sampled = []
-    view.unanswered += unanswered
-    for node, reply in zip(asked, _query(connection, queries, duration_s + FINISH_S, is_abandoned)):
-        if reply.error:
-            view.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": reply.error})
-            continue
-        answer = reply.answer()
+    for _, answer in answers:
         pids = {each["pid"] for each in answer["processes"]}
         results = list(zip(answer["processes"], answer["results"]))
         results += [({"worker_id": x, "pid": 0}, {"error": why}) for x, why in answer["refused"].items()]
@@ -220,22 +197,6 @@ def _choose_processes(connection: ClusterConnection, target: Target) -> tuple[di
             f"only the {len(top['processes'])} busiest of {top['processes_total']:,} processes are included"
         )
     return processes, top["unanswered"]
-
-
-def _query(
-    connection: ClusterConnection,
-    queries: Sequence[tuple[str, TakeProfile]],
-    timeout_s: float,
-    is_abandoned: Callable[[], bool],
-) -> list[TypedReply[Profile]]:
-    def drive(done: Callable[[], bool], wait_s: float) -> None:
-        connection.wait(lambda: is_abandoned() or done(), wait_s)
-        if is_abandoned():
-            raise FtrayError("the profile was abandoned")
-
-    with connection.locked() as gcs:
-        reactor = gcs.reactor
-    return ask_with(lambda named: query_nodes(reactor, gcs, drive, named, timeout_s, CONNECT_TIMEOUT_S), queries)
 
 
 def _add_samples(

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -41,7 +43,7 @@ from ftray.operations.admin.history import failed_tasks, job_outcomes, read_hist
 from ftray.operations.admin.job_outcomes import job_rows
 from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.kinds import ID_KINDS, kind_of
-from ftray.operations.admin.nodes import ClusterView, Nodes, names_of_node
+from ftray.operations.admin.nodes import Answers, ClusterView, names_of_node, process_rows, read_view, serving_endpoint
 from ftray.operations.admin.rows import Row
 
 if TYPE_CHECKING:
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
 LIMIT = 100
 REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
 """How many of its largest objects each process lists at least, and for filters to choose from."""
+START_TIMES_TIMEOUT_S = 0.5
 TIMELINE_EVENTS_MAX = 100_000
 RECHECK_S, RECHECKS = 0.3, 3
 """A problem with objects is reported only if every poll finds it."""
@@ -60,10 +63,9 @@ _TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
 }
 """The coarser states of `ftray list tasks`, which filters accept too."""
 _SHORT_ID = re.compile(r"[0-9a-f]{6,31}|[0-9a-f]+\.\.[0-9a-f]+")
-_JOB_ID = re.compile("[0-9a-fA-F]{8}")
+JOB_ID = re.compile("[0-9a-fA-F]{8}")
 
 A = TypeVar("A")
-Answers = Sequence[tuple[NodeRecord, A]]
 Rows = list[Row]
 _END_EVENTS = {
     "nodes": ("node_dead", "head_lost", "node_drained"),
@@ -78,7 +80,7 @@ class ClusterState:
 
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
         self._connection = connection
-        self._nodes = Nodes(connection, timeout_s)
+        self._view = partial(read_view, connection, timeout_s=timeout_s)
 
     def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT) -> Row:
         """The first `limit` `rows` that match all `(key, "=" or "!=", value)` filters, and the `total` that match.
@@ -93,7 +95,7 @@ class ClusterState:
     def _with_full_id(self, condition: Filter) -> Filter:
         """Owners compare whole values, so a shortened id is looked up first."""
         kind, (value,) = ID_KINDS.get(condition.key, ""), condition.values
-        if condition.key == "job_id" and value and not _JOB_ID.fullmatch(value):
+        if condition.key == "job_id" and value and not JOB_ID.fullmatch(value):
             named = self._list("jobs", [Filter("submission_id", (value,))], LIMIT_MAX, "")["rows"]
             job_ids = tuple(each for row in named for each in row["job_ids"])
             return Filter(condition.key, job_ids or (value,), condition.negated)
@@ -119,17 +121,22 @@ class ClusterState:
             raise ValueError(f"{identifier!r} matches several {kind} ({', '.join(ids[:3])}{more}): give the full id")
         return {**answer, "row": found[0] if found else None, "rows": found, "total": len(found)}
 
+    def driver_of(self, job_id: str | None) -> str | None:
+        """The job id of a submitted job's driver. Any other argument is returned as it is."""
+        if isinstance(job_id, str) and job_id and not JOB_ID.fullmatch(job_id):
+            return (self.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
+        return job_id
+
     def summarize(self, kind: str, job_id: str | None = None) -> Row:
         """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""
         if kind not in SUMMARIES:
             raise ValueError(f"cannot summarize {kind!r:.100}: use one of {', '.join(SUMMARIES)}")
-        if isinstance(job_id, str) and job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
-            job_id = (self.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
+        job_id = self.driver_of(job_id)
         filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
         if kind == "tasks":
             job_id = filters[0].values[0] if filters else ""
-            view = self._nodes.view(Table.ACTORS)
-            answers = self._nodes.ask(view, q.ListTasks(job_id=job_id))
+            view = self._view(Table.ACTORS)
+            answers = view.ask(q.ListTasks(job_id=job_id))
             nodes = [each for _, each in answers]
             counts = task_rows.count(nodes, _creations(view), job_id)
             summary = task_rows.summary(counts, task_rows.wall_times(nodes, job_id))
@@ -166,15 +173,15 @@ class ClusterState:
 
     def _objects(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
         """Lists the references of all processes (`objects`), or the contents of all stores (`stored_objects`)."""
-        view = self._nodes.view()
+        view = self._view()
         listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
         unlisted = 0
         if kind == "objects" and not filters and not prefix:
-            answers = self._nodes.ask_first(view, q.GetMemory, listed, limit, _reference_keys)
+            answers = view.ask_first(q.GetMemory, listed, limit, _reference_keys)
             unlisted = _unlisted_references(answers)
         else:
             ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
-            answers = self._nodes.ask(view, q.GetMemory(listed, prefix or next(ids, ""), inline=kind == "objects"))
+            answers = view.ask(q.GetMemory(listed, prefix or next(ids, ""), inline=kind == "objects"))
         found = _matching(rows.references(answers) if kind == "objects" else _stored_objects(answers), filters)
         if kind == "stored_objects":
             _add_holders(found[:limit], answers)
@@ -182,9 +189,14 @@ class ClusterState:
 
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
         hosts = {row["node_id"] for row in found}
-        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in hosts]
+        # Start times are optional, so the wait is short and nobody is reported as silent.
+        view = replace(view, timeout_s=min(view.timeout_s, START_TIMES_TIMEOUT_S), unanswered=[])
         key = kind_of(kind).id_key
-        starts = self._nodes.start_times(view)
+        starts = {
+            x: time_ms
+            for _, each in view.only(hosts.__contains__).ask(q.GetStartTimes())
+            for x, time_ms in each.items()
+        }
         ended = {row[key] for row in found if row["state"] == "DEAD"}
         events = read_history(self._connection) if ended else []
         ends = {x[key]: round(x["time_s"] * 1000) for x in events if x["kind"] in _END_EVENTS[kind] and x[key] in ended}
@@ -196,9 +208,9 @@ class ClusterState:
             Filter(x.key, _TASK_STATES.get(x.values, x.values), x.negated) if x.key == "state" else x for x in filters
         ]
         query = TaskQuery(filters, limit, prefix)
-        view = self._nodes.view(optional=(Table.ACTORS,))
-        answers = self._nodes.ask_first(
-            view, lambda count: q.ListTasks(query.filters, count, prefix), limit, limit, task_rows.sort_keys
+        view = self._view(optional=(Table.ACTORS,))
+        answers = view.ask_first(
+            lambda count: q.ListTasks(query.filters, count, prefix), limit, limit, task_rows.sort_keys
         )
         others = _creations(view)
         if view.tables:
@@ -208,13 +220,13 @@ class ClusterState:
         return {"rows": listed, "total": total, "silent": _silent_owners(answers), **view.caveats()}
 
     def _actors(self) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view(Table.ACTORS)
+        view = self._view(Table.ACTORS)
         nodes = NodeTable(view.records(Table.NODES))
         found = [rows.actor(record, nodes) for record in view.records(Table.ACTORS)]
         return view, sorted(found, key=lambda row: row["state"] == "DEAD")
 
     def _jobs(self) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view(Table.JOBS)
+        view = self._view(Table.JOBS)
         records = view.records(Table.JOBS)
         submitted = JobTable(self._connection).submissions(without_leader=bool(view.note))
         found = job_rows(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
@@ -222,27 +234,33 @@ class ClusterState:
         return view, sorted(found, key=lambda row: (row["state"] == "FINISHED", -(row["start_time"] or 0)))
 
     def _node_rows(self) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view(Table.NODES)
-        heads, peers = self._nodes.head_view(view)
-        found = [rows.node(record, heads, peers) for record in view.records(Table.NODES)]
+        view = self._view(Table.NODES)
+        serving, heads = self._connection.heads()
+        (reply,) = self._connection.ask([(serving_endpoint(self._connection), q.GetPeers())], view.timeout_s)
+        peers: Mapping[str, Any] = {} if reply.error else reply.answer()
+        head_ids = {node.node_id for node in view.records(Table.NODES) if node.endpoint in (serving, *heads)}
+        head_ids.add(bytes.fromhex(peers.get("node_id", "")))
+        found = [rows.node(record, head_ids, peers) for record in view.records(Table.NODES)]
         return view, sorted(found, key=lambda row: row["state"] == "DEAD")
 
     def _placement_groups(self) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view(Table.PLACEMENT_GROUPS)
+        view = self._view(Table.PLACEMENT_GROUPS)
         found = map(rows.placement_group, view.records(Table.PLACEMENT_GROUPS))
         return view, sorted(found, key=lambda row: row["state"] == "REMOVED")
 
     def _workers(self) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view(optional=(Table.WORKER_FAILURES,))
-        return view, rows.workers(self._nodes.ask(view, q.GetStatus(gcs=False)), view.records(Table.WORKER_FAILURES))
+        view = self._view(optional=(Table.WORKER_FAILURES,))
+        return view, rows.workers(view.ask(q.GetStatus(gcs=False)), view.records(Table.WORKER_FAILURES))
 
     def _events(self) -> tuple[ClusterView, Rows]:
         events = list(enumerate(read_history(self._connection)))
-        return ClusterView({}, "", []), [rows.cluster_event(index, event) for index, event in reversed(events)]
+        return ClusterView(self._connection, 0.0, []), [
+            rows.cluster_event(index, event) for index, event in reversed(events)
+        ]
 
     def _of_nodes(self, query: NodeQuery[A], rows_in: Callable[[A], Rows]) -> tuple[ClusterView, Rows]:
-        view = self._nodes.view()
-        answers = self._nodes.ask(view, query)
+        view = self._view()
+        answers = view.ask(query)
         return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in rows_in(answer)]
 
     # --- reports ------------------------------------------------------------------------------------------------------
@@ -250,9 +268,9 @@ class ClusterState:
     def status(self) -> Row:
         """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`.
         `waits` and `deadlocks` say why work waits."""
-        view = self._nodes.view(optional=waits.TABLES)
+        view = self._view(optional=waits.TABLES)
         readers = view.nodes[:2]  # the second stands in if the first does not answer
-        statuses = [each for _, each in self._nodes.ask_some(view, lambda node: q.GetStatus(gcs=node in readers))]
+        statuses = [each for _, each in view.ask_some(lambda node: q.GetStatus(gcs=node in readers))]
         gcs = [each["gcs"] for each in statuses]
         answers: Rows = [{key: value for key, value in each.items() if key != "gcs"} for each in statuses]
         cluster = {
@@ -262,23 +280,21 @@ class ClusterState:
         first = next(filter(None, gcs), None)
         whole = {"gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
         in_use = [bytes.fromhex(each["node"]["node_id"]) for each in answers if each["drivers"] or each["leases"]]
-        whole |= waits.WaitReport(self._connection, view).of_cluster(in_use)
+        whole |= waits.WaitReport(view).of_cluster(in_use)
         return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
 
     def add_explanations(self, kind: str, answer: Row) -> None:
         """Adds an `explanation` to the first rows of `list` or `get` whose work waits for other work."""
-        silent = {row["node_id"] for row in answer["unanswered"]}
-        has_leader = "note" not in answer and "" not in silent  # Without one, each read of the GCS takes seconds.
+        # Without a leader, each read of the GCS takes seconds.
+        has_leader = "note" not in answer and all(row["node_id"] for row in answer["unanswered"])
         if has_leader and (waiting := waits.unsettled(kind, answer["rows"])):
-            view = self._nodes.view(optional=waits.TABLES)
-            view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
-            waits.WaitReport(self._connection, view).add_explanations(kind, waiting)
+            view = self._view(optional=waits.TABLES).without(answer["unanswered"])
+            waits.WaitReport(view).add_explanations(kind, waiting)
 
     def pending(self, limit: int = LIMIT) -> Row:
         """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""
-        view = self._nodes.view()
-        query = q.GetPending(check_limit(limit))
-        answers = self._nodes.ask_some(view, lambda node: query)
+        view = self._view()
+        answers = view.ask_some(q.GetPending(check_limit(limit)))
         found: Rows = []
         blocked: Rows = []
         total = 0
@@ -308,10 +324,10 @@ class ClusterState:
     def memory(self, limit: int = LIMIT) -> Row:
         """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""
         query = q.GetMemory(max(check_limit(limit), REFERENCES_MIN))
-        view = self._nodes.view()
+        view = self._view()
 
         def poll() -> Row:
-            answers = [each for _, each in self._nodes.ask_some(view, lambda node: query)]
+            answers = [each for _, each in view.ask_some(query)]
             return memory_report.build(*answers, complete=not view.unanswered)
 
         report = poll()
@@ -323,25 +339,23 @@ class ClusterState:
 
     def stacks(self, pid: int | None = None, node_id: str = "") -> Row:
         """The stacks of all drivers and workers, or of those with `pid` or on the nodes with this id prefix."""
-        view = self._nodes.view()
-        view.nodes[:] = [node for node in view.nodes if node.node_id.hex().startswith(node_id.lower())]
+        view = self._view().only(lambda each: each.startswith(node_id.lower()))
         if not view.nodes:
             raise FtrayError(f"no live node has an id that starts with {node_id!r:.100}: see `ftray list nodes`")
-        answers = self._nodes.ask(view, q.GetStacks(pid))
+        answers = view.ask(q.GetStacks(pid))
         view.unanswered[:] = [row for row in view.unanswered if "has the process id" not in row["error"]]
         if not answers and not view.unanswered:
             raise FtrayError(f"no driver or worker of this cluster has the process id {pid}")
-        processes = [
-            row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
-            for node, answer in answers
-            for row in answer["processes"]
-        ]
-        return {"node_id": answers[0][1]["node_id"] if answers else "", "processes": processes, **view.caveats()}
+        return {
+            "node_id": answers[0][1]["node_id"] if answers else "",
+            "processes": process_rows(answers),
+            **view.caveats(),
+        }
 
     def timeline(self) -> Row:
         """`nodes`: each node's recent events, for `api.timeline.trace_of`."""
-        view = self._nodes.view()
-        answers = self._nodes.ask_some(view, lambda node: q.GetTimeline(TIMELINE_EVENTS_MAX))
+        view = self._view()
+        answers = view.ask_some(q.GetTimeline(TIMELINE_EVENTS_MAX))
         return {"nodes": [each for _, each in answers], **view.caveats()}
 
 
@@ -404,7 +418,7 @@ def _add_holders(stored: Rows, answers: Answers[Memory]) -> None:
         row["holders"] = holders.get(row["object_id"], [])
 
 
-def _silent(answers: Answers[Processes]) -> list[str]:
+def _silent(answers: Sequence[tuple[NodeRecord, Processes]]) -> list[str]:
     return [f"{x['kind']} {x['pid']}: {x['error']}" for _, each in answers for x in each["processes"] if x["error"]]
 
 

@@ -17,7 +17,7 @@ from ftray.base.wire.task_stream import COLUMNS, KINDS, LOST, REPEATED, NodeStre
 from ftray.gcs.state.rows import describe_cause
 from ftray.gcs.state.tables import ActorRecord, NodeRecord, Table, WorkerFailureRecord
 from ftray.operations.admin.connection import ClusterConnection
-from ftray.operations.admin.nodes import Nodes
+from ftray.operations.admin.nodes import read_view
 
 TIMEOUT_S = 3.0
 
@@ -31,9 +31,8 @@ def read_stream(
     period: tuple[float, float] | None = None,
 ) -> dict[str, Any]:
     """See `lanes_of`. A `period` in Unix time replaces the window. Raises the errors of `ClusterConnection`."""
-    nodes = Nodes(connection, TIMEOUT_S)
-    view = nodes.view(optional=(Table.ACTORS,))
-    answers = [answer for _, answer in nodes.ask(view, GetTaskStream(window_s, period, list(job_ids)))]
+    view = read_view(connection, optional=(Table.ACTORS,), timeout_s=TIMEOUT_S)
+    answers = [answer for _, answer in view.ask(GetTaskStream(window_s, period, list(job_ids)))]
     silent = [process for answer in answers for process in answer.silent]
     stream = lanes_of(answers, actors_by_process(view.records(Table.ACTORS)), node_id, limit, period)
     hostnames = {node.node_id.hex(): node.hostname for node in view.records(Table.NODES)}
@@ -81,10 +80,10 @@ def read_attempts(connection: ClusterConnection, task_id: str, owner_node_id: st
     asking the other nodes. Raises ValueError, and the errors of `ClusterConnection`."""
     if len(task_id) != 32 or task_id.strip("0123456789abcdef"):
         raise ValueError(f"{task_id!r:.100} is not the full id of a task, which has 32 hexadecimal digits")
-    nodes = Nodes(connection, TIMEOUT_S)
-    view = nodes.view(optional=(Table.WORKER_FAILURES,))
-    view.nodes[:] = [each for each in view.nodes if each.node_id.hex().startswith(owner_node_id)]
-    rows = [row for _, each in nodes.ask(view, ListAttempts(task_id)) for row in each]
+    view = read_view(connection, optional=(Table.WORKER_FAILURES,), timeout_s=TIMEOUT_S)
+    rows = [
+        row for _, each in view.only(lambda x: x.startswith(owner_node_id)).ask(ListAttempts(task_id)) for row in each
+    ]
     failures: dict[str, WorkerFailureRecord] = {x.worker_id.hex(): x for x in view.records(Table.WORKER_FAILURES)}
     records: dict[str, NodeRecord] = {x.node_id.hex(): x for x in view.records(Table.NODES)}
     for row in rows:

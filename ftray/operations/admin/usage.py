@@ -7,18 +7,17 @@ docs/reference/profiling.md says what each figure means.
 from __future__ import annotations
 
 import heapq
-import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.base.wire.filters import LIMIT_MAX, check_limit
 from ftray.base.wire.node_queries import GetProcessUsage, ListTasks, UsageSort
 from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
-from ftray.gcs.state.tables import NodeRecord
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
-from ftray.operations.admin.nodes import ClusterView, Nodes
+from ftray.operations.admin.nodes import Answers, ClusterView, process_rows, read_view
 from ftray.operations.admin.rows import Row
-from ftray.operations.admin.state import ClusterState
+from ftray.operations.admin.state import JOB_ID, ClusterState
 from ftray.operations.admin.task_rows import wall_times
 
 if TYPE_CHECKING:
@@ -29,14 +28,13 @@ FUNCTION_SORTS = {"memory": "peak_memory_growth_bytes", "cpu": "cpu_time_s", "wa
 KINDS = ("driver", "worker", "actor")
 PROCESS_KEYS = ("cpu_percent", "cpu_time_s", "private_memory_bytes")
 FUNCTION_KEYS = ("cpu_time_s", "peak_memory_growth_bytes")
-_JOB_ID = re.compile("[0-9a-fA-F]{8}")
 
 
 class ClusterUsage:
     """Thread-safe. Methods raise ValueError for bad arguments, and FtrayError if no head answers."""
 
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
-        self._nodes = Nodes(connection, timeout_s)
+        self._view = partial(read_view, connection, timeout_s=timeout_s)
         self._state = ClusterState(connection, timeout_s)
 
     def top(
@@ -47,11 +45,11 @@ class ClusterUsage:
             raise ValueError(f"cannot sort by {sort!r:.100}: use one of {', '.join(SORTS)}")
         if kind not in ("", *KINDS):
             raise ValueError(f"there is no kind of process {kind!r:.100}: use one of {', '.join(KINDS)}")
-        view = self._nodes.view()
+        view = self._view()
         query = GetProcessUsage(
             limit=check_limit(limit), job_ids=_checked_ids(job_ids), kind=kind, sort=SORTS[sort], functions=functions
         )
-        answers = self._nodes.ask(view, query)
+        answers = view.ask(query)
         measured = _functions(answers)
         wall_s = self._wall_times(view, query.job_ids) if functions else {}
         by_function: list[Row] = [
@@ -59,7 +57,7 @@ class ClusterUsage:
             for name in dict.fromkeys((*measured, *(wall_s if sort == "wall" else ())))
         ]
         return {
-            "processes": heapq.nlargest(limit, _processes(answers), key=lambda row: row[SORTS[sort]] or 0),
+            "processes": heapq.nlargest(limit, process_rows(answers), key=lambda row: row[SORTS[sort]] or 0),
             "processes_total": sum(answer["total"] for _, answer in answers),
             "functions": heapq.nlargest(limit, by_function, key=lambda row: row[FUNCTION_SORTS[sort]] or 0),
             "functions_total": len(by_function),
@@ -72,11 +70,8 @@ class ClusterUsage:
         `actor_usage` has the classes whose usage belongs to no single method."""
         found: dict[str, Row] = {}
         if answer["summary"]:
-            if job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
-                job_id = (self._state.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
-            view = self._view_without(answer["unanswered"])
-            query = GetProcessUsage(job_ids=_checked_ids([job_id or ""]), functions=True)
-            found = _functions(self._nodes.ask(view, query))
+            query = GetProcessUsage(job_ids=_checked_ids([self._state.driver_of(job_id) or ""]), functions=True)
+            found = _functions(self._view().without(answer["unanswered"]).ask(query))
         for name, entry in answer["summary"].items():
             entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
         return answer | {"actor_usage": {name[:-2]: used for name, used in found.items() if name.endswith(".*")}}
@@ -90,10 +85,9 @@ class ClusterUsage:
         asked = _queries_for(kind, answer["rows"])
         if not asked:
             return answer
-        view = self._view_without(answer["unanswered"])
-        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in asked]
-        answers = self._nodes.ask_each(view, lambda node: asked[node.node_id.hex()])
-        processes = {row["worker_id"]: row for row in _processes(answers)}
+        view = self._view().without(answer["unanswered"]).only(asked.__contains__)
+        answers = view.ask(lambda node: asked[node.node_id.hex()])
+        processes = {row["worker_id"]: row for row in process_rows(answers)}
         ended = {(node.node_id.hex(), key): used for node, each in answers for key, used in each["tasks"].items()}
         for row in answer["rows"]:
             process = processes.get(row["worker_id"])
@@ -109,17 +103,10 @@ class ClusterUsage:
         """Wall times come from the tasks' owners, which know the time of every task and call."""
         totals: dict[str, float] = {}
         for job_id in dict.fromkeys(job_ids or [""]):
-            nodes = [answer for _, answer in self._nodes.ask(view, ListTasks(job_id=job_id))]
+            nodes = [answer for _, answer in view.ask(ListTasks(job_id=job_id))]
             for name, wall_s in wall_times(nodes, job_id).items():
                 totals[name] = round(totals.get(name, 0.0) + wall_s, 3)
         return totals
-
-    def _view_without(self, unanswered: Collection[Row]) -> ClusterView:
-        """Nodes that have just failed to answer are not waited for again."""
-        view = self._nodes.view()
-        silent = {row["node_id"] for row in unanswered}
-        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
-        return view
 
 
 def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
@@ -142,7 +129,7 @@ def _queries_for(kind: str, rows: Sequence[Row]) -> dict[str, GetProcessUsage]:
 
 def _checked_ids(job_ids: Sequence[str]) -> list[str]:
     for job_id in job_ids:
-        if job_id and not _JOB_ID.fullmatch(job_id):
+        if job_id and not JOB_ID.fullmatch(job_id):
             raise ValueError(f"{job_id!r:.100} is not a job id: see `ftray list jobs`")
     return [job_id.lower() for job_id in job_ids if job_id]
 
@@ -154,22 +141,11 @@ def _of_running_task(task: Row, process: Row) -> Row:
     return _function_row(*process["task"].values()) if is_alone and process["task"] else dict.fromkeys(FUNCTION_KEYS)
 
 
-def _processes(answers: Sequence[tuple[NodeRecord, ProcessUsage]]) -> list[Row]:
-    rows = []
-    for node, answer in answers:
-        node_id = node.node_id.hex()
-        for row in answer["processes"]:
-            row["node_id"] = node_id
-            row["hostname"] = node.hostname
-        rows += answer["processes"]
-    return rows
-
-
 def _function_row(cpu_s: float, growth_bytes: int) -> Row:
     return dict(zip(FUNCTION_KEYS, (round(cpu_s, 3), growth_bytes)))
 
 
-def _functions(answers: Sequence[tuple[NodeRecord, ProcessUsage]]) -> dict[str, Row]:
+def _functions(answers: Answers[ProcessUsage]) -> dict[str, Row]:
     totals: dict[str, tuple[float, int]] = {}
     for _, answer in answers:
         for name, (cpu_s, growth_bytes) in answer["functions"].items():

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from ftray.base import system
 from ftray.base.wire.task_reports import ACTOR_CREATION_TASK, SUBMITTED_TO_WORKER
 from ftray.base.wire.wait_queries import FactsWanted, NodeFacts, Process, ProcessFacts, Work
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, GroupState, Table
-from ftray.operations.admin.connection import ClusterConnection
-from ftray.operations.admin.nodes import ClusterView, Nodes
+from ftray.operations.admin.nodes import ClusterView
 from ftray.operations.admin.rows import Row
 from ftray.raylet.waits.graph import ActorStarts, Event, GroupIsPlaced
 from ftray.raylet.waits.survey import Survey
@@ -36,11 +36,8 @@ def unsettled(kind: str, rows: Iterable[Row]) -> list[Row]:
 
 
 class WaitReport:
-    def __init__(self, connection: ClusterConnection, view: ClusterView) -> None:
-        self._connection = connection
-        self._nodes = Nodes(connection, NODE_TIMEOUT_S)
-        self._view = view
-        self._answering = {node.node_id: node for node in view.nodes}
+    def __init__(self, view: ClusterView) -> None:
+        self._view = replace(view, timeout_s=NODE_TIMEOUT_S, unanswered=[])
 
     def of_cluster(self, node_ids: Iterable[bytes]) -> Row:
         """The `deadlocks`, and in `waits` an example of each kind of waiting work. `node_ids` have processes."""
@@ -106,14 +103,12 @@ class WaitReport:
             if missing.records and self._view.tables:
                 with suppress(FtrayError):
                     names = list(dict.fromkeys(name for name, _ in missing.records))
-                    for table in self._connection.read_tables(names, NODE_TIMEOUT_S)[0].values():
+                    for table in self._view.connection.read_tables(names, NODE_TIMEOUT_S)[0].values():
                         survey.snapshot.add_records(table.values())
 
     def _ask(self, wanted: Mapping[bytes, FactsWanted]) -> dict[bytes, NodeFacts]:
-        view = ClusterView({}, "", [self._answering.pop(node_id) for node_id in wanted if node_id in self._answering])
-        answers = self._nodes.ask_each(view, lambda node: wanted[node.node_id])
-        self._answering.update((node.node_id, node) for node, _ in answers)
-        return {node.node_id: facts for node, facts in answers}
+        view = self._view.without(self._view.unanswered).only(lambda node_id: bytes.fromhex(node_id) in wanted)
+        return {node.node_id: facts for node, facts in view.ask(lambda node: wanted[node.node_id])}
 
 
 def _processes(answers: Mapping[bytes, NodeFacts]) -> dict[Process, ProcessFacts]:

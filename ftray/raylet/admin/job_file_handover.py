@@ -137,7 +137,7 @@ class FileHandover:
 
     async def _send(self, address: str, folder: JobFolder, files: list[job_copies.Written]) -> None:
         from ftray.base.wire.node_queries import TakeJobFiles
-        from ftray.raylet.admin.query_relay import ask_node  # A session of one node needs neither.
+        from ftray.raylet.admin.node_calls import ask_node  # A session of one node needs neither.
 
         label = folder.label
         transfer = system.urandom(8).hex()

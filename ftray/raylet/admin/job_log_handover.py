@@ -15,7 +15,7 @@ from ftray.base.wire.node_queries import OfferJobLogs, WriteJobLog
 from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.reactor import Reactor
 from ftray.raylet.admin.job_log_files import JobLogFiles
-from ftray.raylet.admin.query_relay import ask_node
+from ftray.raylet.admin.node_calls import ask_node
 from ftray.raylet.base.services import Services
 
 log = logging.getLogger("ftray.raylet")

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.processes import freeze
 
+from ftray.base.wire.node_queries import GetNode, ListLogs
 from ftray.base.wire.reactor import Reactor
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
@@ -37,9 +38,9 @@ def test_kept_links_are_shared_and_replaced_when_they_break(cluster, monkeypatch
             return link
 
         def errors(timeout_s=20):
-            queries = [(node.endpoint, "logs", {"glob": x}) for x in ("raylet.log", "none") * KEPT_QUERIES_MIN]
-            replies = connection.query(queries, timeout_s, timeout_s)
-            assert all(x.error or len(x.json()["files"]) != index % 2 for index, x in enumerate(replies))
+            queries = [(node.endpoint, ListLogs(x)) for x in ("raylet.log", "none") * KEPT_QUERIES_MIN]
+            replies = connection.ask(queries, timeout_s, timeout_s)
+            assert all(x.error or len(x.answer()["files"]) != index % 2 for index, x in enumerate(replies))
             return {reply.error for reply in replies}
 
         monkeypatch.setattr(Reactor, "connect", counted)
@@ -73,8 +74,8 @@ def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(cluster, tmp_p
 
         nodes = connection.read_all(Table.NODES)
         endpoints = [*(node.endpoint for node in nodes.values()), f"tcp:127.0.0.1:{free_ports(1)[0]}"]
-        *replies, missing = connection.query([(endpoint, "node", {}) for endpoint in endpoints], 20)
-        assert [reply.json()["node"]["node_id"] for reply in replies] == [node_id.hex() for node_id in nodes]
+        *replies, missing = connection.ask([(endpoint, GetNode()) for endpoint in endpoints], 20)
+        assert [reply.answer()["node"]["node_id"] for reply in replies] == [node_id.hex() for node_id in nodes]
         assert missing.error
 
         descriptors = []
@@ -87,8 +88,8 @@ def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(cluster, tmp_p
         with monkeypatch.context() as patch:
             patch.setattr(Reactor, "connect", counted)
             patch.setattr("ftray.operations.admin.node_queries.QUERIES_AT_ONCE", 4)
-            replies = connection.query([(endpoint, "node", {}) for endpoint in endpoints[:2] * 50], 20, 20)
-        assert [reply.json()["node"]["node_id"] for reply in replies] == [each.hex() for each in nodes] * 50
+            replies = connection.ask([(endpoint, GetNode()) for endpoint in endpoints[:2] * 50], 20, 20)
+        assert [reply.answer()["node"]["node_id"] for reply in replies] == [each.hex() for each in nodes] * 50
         assert max(descriptors) - descriptors[0] < 40, "a large cluster must not exhaust the descriptors"
 
     with ClusterConnection(ClusterAddress(address.heads, bytes(32))) as stranger:

@@ -25,6 +25,7 @@ from support.processes import is_running, run_driver, wait_for_file, wait_for_no
 import ftray
 from ftray.base.wire.handshake import ROLE_TOOL
 from ftray.base.wire.messages import ToolQuery
+from ftray.base.wire.queries import NamedQuery
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient
@@ -254,8 +255,8 @@ def test_only_the_clusters_processes_are_profiled_and_bad_queries_are_refused(cl
     bad += [("process_usage", wrong) for wrong in ({"limit": -1}, {"job_ids": ["zz"]}, {"task_ids": ["zz"]})]
     with ClusterConnection(locate(cluster.nodes[0].session_dir)) as connection:
         endpoint = connection.address.session["raylet_endpoint"]
-        nothing, *refused = connection.query([(endpoint, *each) for each in [("profile", good), *bad]], 10)
-    assert nothing.json()["processes"] == []
+        nothing, *refused = connection.ask([(endpoint, NamedQuery(*each)) for each in [("profile", good), *bad]], 10)
+    assert nothing.answer()["processes"] == []
     assert all(reply.error and "internal" not in reply.error for reply in refused)
 
 

@@ -10,6 +10,7 @@ import pytest
 from support.submitted_jobs import cli, client_of, connect, eventually, finished
 
 from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND
+from ftray.base.wire.node_queries import DeleteJobLogs, WriteJobLog
 from ftray.cluster_utils import Cluster
 from ftray.operations.admin.job_logs import JobLogs
 from ftray.operations.admin.jobs import JobTable
@@ -40,12 +41,12 @@ def test_output_is_read_from_a_copy_and_outlives_the_drain_of_all_its_nodes():
         name = job.log_name(attempt.incarnation)
         head = cluster.heads[0]
         head_logs = Path(head.session_dir, "logs", "jobs")
-        connection.query([(cluster.endpoints[0], "job_log_delete", {"names": [name]})], 10.0)
+        connection.ask([(cluster.endpoints[0], DeleteJobLogs([name]))], 10.0)
 
         # Its own node has only the end, as when its limit had made it delete the log while the job ran.
         own = JobTable(connection).live([attempt.node_id])[0].endpoint
-        connection.query([(own, "job_log_delete", {"names": [name]})], 10.0)
-        connection.query([(own, "job_log_write", {"name": name, "offset": len(OUTPUT) - 1, "data": b"\n"})], 10.0)
+        connection.ask([(own, DeleteJobLogs([name]))], 10.0)
+        connection.ask([(own, WriteJobLog(name, len(OUTPUT) - 1, b"\n"))], 10.0)
         assert output_of(connection, job_id) == OUTPUT
 
         shutil.rmtree(head_logs, ignore_errors=True)

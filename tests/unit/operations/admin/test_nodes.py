@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from ftray.base.wire.node_calls import NodeReply
 from ftray.base.wire.node_queries import GetMemory
-from ftray.operations.admin.node_queries import TypedReply
-from ftray.operations.admin.nodes import SHARE_MIN, ClusterView, Nodes
+from ftray.operations.admin.nodes import SHARE_MIN, ClusterView
 
 LIMIT = 50
 
@@ -19,14 +19,14 @@ def first_rows(held):
     """The first rows as the nodes' answers have them, and how many rows were sent."""
     sent = []
 
-    def ask(queries, timeout_s):
+    def ask(queries, timeout_s, is_abandoned):
         answers = [sorted(held[number])[: query.limit] for number, query in queries]
         sent.extend(answers)
-        return [TypedReply(query, "", msgspec.json.encode(each)) for (_, query), each in zip(queries, answers)]
+        return [NodeReply(query, "", msgspec.json.encode(each)) for (_, query), each in zip(queries, answers)]
 
-    nodes = Nodes(SimpleNamespace(address=SimpleNamespace(session=None), ask=ask), 1)
-    view = ClusterView({}, "", [SimpleNamespace(node_id=bytes([n]), endpoint=n) for n in range(len(held))])
-    answers = nodes.ask_first(view, GetMemory, LIMIT, LIMIT, lambda answer: [answer])
+    connection = SimpleNamespace(address=SimpleNamespace(session=None), ask=ask)
+    view = ClusterView(connection, 1, [SimpleNamespace(node_id=bytes([n]), endpoint=n) for n in range(len(held))])
+    answers = view.ask_first(GetMemory, LIMIT, LIMIT, lambda answer: [answer])
     assert len(answers) == len(held)
     return sorted(key for _, each in answers for key in each)[:LIMIT], sum(map(len, sent))
 
