@@ -46,6 +46,12 @@ def replacing(path: str, *, durable: bool = False, mode: int = 0, temporary: str
         system.sync_directory(os.path.dirname(path) or ".")
 
 
+def replace_file(path: str, *chunks: bytes, durable: bool = False, mode: int = 0, temporary: str = "") -> None:
+    """Replaces `path` by a file that holds these chunks. The options are those of `replacing`. Raises OSError."""
+    with replacing(path, durable=durable, mode=mode, temporary=temporary) as fd:
+        write_all(fd, *chunks)
+
+
 def write_all(fd: int, *chunks: bytes) -> None:
     for chunk in chunks:
         view = memoryview(chunk)

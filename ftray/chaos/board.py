@@ -19,7 +19,7 @@ import threading
 
 import msgspec
 
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.chaos.conditions import Condition, Conditions
 
 _BYTES = 8
@@ -58,8 +58,7 @@ class Board:
 
     def _write(self) -> None:
         held = self.emulated([condition for each in self._held.values() for condition in each])
-        with replacing(_path(self.folder, "conditions")) as fd:
-            write_all(fd, msgspec.json.encode(held))
+        replace_file(_path(self.folder, "conditions"), msgspec.json.encode(held))
         self._version += 1
         with open(_path(self.folder, "edition"), "r+b") as file:
             file.write(self._version.to_bytes(_BYTES, "little"))

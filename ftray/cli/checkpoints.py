@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ftray.base.wire.text import visible
+from ftray.base.wire.text import counted, visible
 from ftray.cli.confirmation import confirm, yes_option
 from ftray.cli.options import prints_answer
 from ftray.cli.tables import Rows, console, date_time, size
@@ -36,7 +36,7 @@ def _show_list(answer: dict[str, Any]) -> None:
 
 
 def _amount(of: dict[str, Any]) -> str:
-    return f"{of['results']:,} result{'' if of['results'] == 1 else 's'} ({size(of['size_bytes'])})"
+    return f"{counted(of['results'], 'result')} ({size(of['size_bytes'])})"
 
 
 def _confirm(answer: dict[str, Any]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import click
 
+from ftray.base.wire.text import counted
 from ftray.compat.check.project import Finding, check
 
 
@@ -23,16 +24,12 @@ def check_paths(paths: Sequence[str]) -> int:
         raise click.UsageError("found no .py or .ipynb file to check: name the folder with the project's source")
     for finding in (*report.failures, *report.unchecked):
         click.echo(_line(finding))
-    uses = _count(len(report.failures), "use")
-    summary = f"Found {uses} of Ray that would fail, in {_count(report.file_count, 'file')} searched."
+    uses = counted(len(report.failures), "use")
+    summary = f"Found {uses} of Ray that would fail, in {counted(report.file_count, 'file')} searched."
     if unchecked := {finding.path for finding in report.unchecked}:
-        summary += f" {_count(len(unchecked), 'file')} could not be checked in full."
+        summary += f" {counted(len(unchecked), 'file')} could not be checked in full."
     click.echo(summary)
     return 1 if report.failures or report.unchecked else 0
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _line(finding: Finding) -> str:

@@ -22,7 +22,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.handshake import cluster_id_of, is_token_of
 from ftray.cli.output import Failure, tell
 from ftray.gcs.files import OS_FILES
@@ -90,8 +90,12 @@ def move_state(source: str, directory: str) -> None:
     """Moves a head's files into a directory without a journal. The journal comes last, so a crash loses nothing."""
     shutil.copytree(source, directory, ignore=shutil.ignore_patterns(HEADS_JOURNAL_NAME), dirs_exist_ok=True)
     os.sync()
-    with replacing(os.path.join(directory, HEADS_JOURNAL_NAME), durable=True, mode=0o600) as fd:
-        write_all(fd, Path(source, HEADS_JOURNAL_NAME).read_bytes())
+    replace_file(
+        os.path.join(directory, HEADS_JOURNAL_NAME),
+        Path(source, HEADS_JOURNAL_NAME).read_bytes(),
+        durable=True,
+        mode=0o600,
+    )
     remove_tree(source)
     tell(f"Note: this head's state has moved from {source} to {directory}.", err=True)
 
@@ -128,5 +132,4 @@ def keep_token(directory: str, token: bytes) -> None:
         )
     if not (has_journal(directory) and os.path.exists(path)):
         make_private(Path(directory))
-        with replacing(path, durable=True, mode=0o600) as fd:
-            write_all(fd, token.hex().encode())
+        replace_file(path, token.hex().encode(), durable=True, mode=0o600)

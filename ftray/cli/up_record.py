@@ -19,7 +19,7 @@ import msgspec
 from ftray.autoscaler.cluster_file import Head
 from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.spec import ClusterSpec
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.keyring import Keyring
 from ftray.cli.output import Failure
 from ftray.operations.admin.connection import ClusterAddress
@@ -131,8 +131,7 @@ def load(root: str, name: str, gcs_dir: str | None = None) -> Record | None:
 def save(root: str, record: Record) -> None:
     for folder in filter(None, (record.head.gcs_dir, folder_of(root, record.spec.name))):
         make_private(Path(folder))
-        with replacing(os.path.join(folder, FILE), durable=True, mode=0o600) as fd:
-            write_all(fd, msgspec.json.encode(record))
+        replace_file(os.path.join(folder, FILE), msgspec.json.encode(record), durable=True, mode=0o600)
 
 
 def remove(root: str, record: Record) -> None:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from ftray.base.portability.platforms import O_BINARY, O_NONBLOCK
 from ftray.base.token_variables import given_token
 from ftray.base.user_input.files import UserFileError, text_of
-from ftray.base.wire.text import is_text, visible
+from ftray.base.wire.text import is_text, listed, visible
 from ftray.driver.git_ignores import GitIgnores, git_ignores, read_patterns
 from ftray.driver.ignoring import Rules, requests, verdict_of
 from ftray.driver.secret_files import can_name_secret, has_secret_content, has_secret_name
@@ -116,7 +116,7 @@ class Selection(NamedTuple):
             shown = [visible(name, _NAME_CHARS_MAX) for name in sorted(names)]
             count_max = _SECRETS_NOTICED_MAX if reason == SECRETS else _NOTICED_MAX
             if shown:
-                groups.append(f"{_listed(shown, count_max)} ({reason})")
+                groups.append(f"{listed(shown, count_max)} ({reason})")
         if not groups:
             return ""
         remedy = "To send one, add !NAME to `excludes` or to a .ftrayignore file"
@@ -133,13 +133,9 @@ def select_files(field: str, root: str, bytes_max: int, patterns: Patterns) -> S
 
 def unreadable_error(field: str, root: str, names: list[str]) -> RuntimeEnvSetupError:
     return RuntimeEnvSetupError(
-        f"{field}: some of the content of {root} can't be read: {_listed(names, _NAMED_MAX)}. Make it readable, or "
+        f"{field}: some of the content of {root} can't be read: {listed(names, _NAMED_MAX)}. Make it readable, or "
         "leave it out with `excludes`"
     )
-
-
-def _listed(names: list[str], count_max: int) -> str:
-    return ", ".join(names[:count_max]) + (f" and {len(names) - count_max:,} more" if len(names) > count_max else "")
 
 
 def _read(path: str, bytes_max: int) -> bytes:

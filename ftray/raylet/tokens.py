@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replace_file, unique_beside
 from ftray.base.wire import keyring
 from ftray.base.wire.handshake import ROLE_GCS, TOKEN_MISMATCH
 from ftray.base.wire.reactor import Reactor
@@ -89,15 +89,19 @@ class NodeTokens:
             return
         try:
             keyring.save(self._info.session_dir, tokens)
-            with replacing(f"{self._info.session_dir}/token", mode=0o600) as fd:
-                write_all(fd, tokens.in_use.hex().encode())
+            replace_file(f"{self._info.session_dir}/token", tokens.in_use.hex().encode(), mode=0o600)
             if self._hosting is not None and self._hosting.directory:
                 keyring.save(self._hosting.directory, tokens, durable=self._hosting.fsync)
-                with replacing(f"{self._hosting.directory}/token", durable=self._hosting.fsync, mode=0o600) as fd:
-                    write_all(fd, tokens.in_use.hex().encode())
+                replace_file(
+                    f"{self._hosting.directory}/token",
+                    tokens.in_use.hex().encode(),
+                    durable=self._hosting.fsync,
+                    mode=0o600,
+                )
             if path := self._token_file:  # Several nodes may share it.
-                with replacing(path, durable=True, mode=0o600, temporary=unique_beside(path)) as fd:
-                    write_all(fd, tokens.in_use.hex().encode())
+                replace_file(
+                    path, tokens.in_use.hex().encode(), durable=True, mode=0o600, temporary=unique_beside(path)
+                )
         except OSError as error:
             if not self._unsaved:
                 log.warning("this node cannot store the rotated token, and keeps trying: %s", error)

@@ -13,11 +13,11 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
-from functools import cache
 from struct import Struct
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ftray.store.arena import identity_of
+from ftray.store.private_maps import libc
 
 PLACE = Struct("<II16sQQ")
 
@@ -48,16 +48,6 @@ def _open(place: ArenaAddress) -> int:
         os.close(handle)
 
 
-@cache
-def _libc() -> Any:
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.mmap.restype = ctypes.c_void_p
-    libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
-    libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    libc.memmove.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    return libc
-
-
 class Neighbour:
     """Another node's arena, mapped read-only. Raises OSError if that fails."""
 
@@ -66,8 +56,8 @@ class Neighbour:
         self._size = place.arena_bytes
         fd = _open(place)
         try:
-            address = _libc().mmap(None, self._size, mmap.PROT_READ, mmap.MAP_SHARED, fd, 0)
-            if address in (None, ctypes.c_void_p(-1).value):
+            address = libc().mmap(0, self._size, mmap.PROT_READ, mmap.MAP_SHARED, fd, 0)
+            if address == -1:
                 raise OSError(ctypes.get_errno(), "it can't be mapped")
         finally:
             os.close(fd)
@@ -79,9 +69,9 @@ class Neighbour:
             raise OSError(f"{view.nbytes:,} bytes at {offset:,} of an arena with {self._size:,}")
         if view.nbytes:
             target = ctypes.addressof(ctypes.c_char.from_buffer(view))
-            _libc().memmove(target, self._address + offset, view.nbytes)
+            ctypes.memmove(target, self._address + offset, view.nbytes)
 
     def close(self) -> None:
         size, self._size = self._size, 0
         if size:
-            _libc().munmap(self._address, size)
+            libc().munmap(self._address, size)

@@ -14,7 +14,7 @@ import os
 import msgspec
 
 from ftray.base import system
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.tokens import Tokens, is_viewer_token
 
 FILE = "tokens.1"
@@ -35,8 +35,7 @@ def load(folder: str) -> Tokens | None:
 
 def save(folder: str, tokens: Tokens, durable: bool = False) -> None:
     """Raises OSError."""
-    with replacing(f"{folder}/{FILE}", durable=durable, mode=0o600) as fd:
-        write_all(fd, msgspec.json.encode(tokens))
+    replace_file(f"{folder}/{FILE}", msgspec.json.encode(tokens), durable=durable, mode=0o600)
 
 
 class Keyring:

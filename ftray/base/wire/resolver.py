@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.base import system
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.endpoints import is_name
 from ftray.base.wire.threads import start_thread
 
@@ -125,8 +125,7 @@ class Names:
         with self._saving, contextlib.suppress(OSError):
             with self._lock:
                 answers = {host: known.addresses for host, known in self._hosts.items()}
-            with replacing(self._shared_path) as fd:
-                write_all(fd, msgspec.json.encode(answers))
+            replace_file(self._shared_path, msgspec.json.encode(answers))
 
 
 NAMES = Names()

@@ -1,11 +1,11 @@
-"""Formats text for display: escapes user-chosen names and decides whether to use colours.
+"""Formats text for display: escapes user-chosen names, counts and lists things, and decides whether to use colours.
 
 Role: pure.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 _CONTROL = r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]"
 
@@ -47,3 +47,13 @@ def is_text(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def counted(number: int, noun: str, plural: str = "") -> str:
+    """A number with its noun: "1 file", "1,200 files"."""
+    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
+
+
+def listed(names: Sequence[str], count_max: int) -> str:
+    """The first names, and how many are left out: "a, b and 3 more"."""
+    return ", ".join(names[:count_max]) + (f" and {len(names) - count_max:,} more" if len(names) > count_max else "")

@@ -13,7 +13,7 @@ import ssl
 from datetime import UTC, datetime
 from functools import cache
 
-from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replace_file, unique_beside
 
 FILE = "sockets/tls.pem"
 """The certificate and its key lie here in the session folder. That subfolder ends with the node."""
@@ -35,8 +35,7 @@ def server_context(session_dir: str) -> tuple[ssl.SSLContext, bytes]:
     """Returns the context and the binding of its certificate. Raises OSError."""
     path = os.path.join(session_dir, FILE)
     if not os.path.exists(path):
-        with replacing(path, mode=0o600, temporary=unique_beside(path)) as fd:
-            write_all(fd, _new_certificate_and_key())
+        replace_file(path, _new_certificate_and_key(), mode=0o600, temporary=unique_beside(path))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0

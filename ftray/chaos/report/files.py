@@ -17,7 +17,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replace_file, unique_beside
 from ftray.chaos.record import Run, encode
 from ftray.chaos.report.page import render
 
@@ -91,7 +91,6 @@ def write(report: Path, run: Run) -> Path:
 def _replace(path: Path, content: bytes) -> None:
     target = os.path.realpath(path)
     try:
-        with replacing(target, temporary=unique_beside(target)) as fd:
-            write_all(fd, content)
+        replace_file(target, content, temporary=unique_beside(target))
     except OSError as error:
         raise ReportError(f"{path} can't be written: {error.strerror}") from None

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
 
+from ftray.base.wire.text import counted
 from ftray.chaos.record import NOT_CHECKED, PHASES, RESULTS, Check, Death, Fault, Outcome, Run
 from ftray.chaos.report.figures import buckets, length_ms, rate_in, rates, step_for
 from ftray.chaos.report.markup import Markup, join, tag
@@ -112,10 +113,10 @@ def _summary(run: Run) -> str:
         return ""
     made = [fault for fault in run.faults if fault.at_ms is not None]
     times = [fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None]
-    text = f"Injected {_count(len(made), 'fault')} of {len(run.faults):,} planned."
+    text = f"Injected {counted(len(made), 'fault')} of {len(run.faults):,} planned."
     if times:
         text += (
-            f" {_count(len(times), 'recovery', 'recoveries')}: median {_time(statistics.median(times))}, "
+            f" {counted(len(times), 'recovery', 'recoveries')}: median {_time(statistics.median(times))}, "
             f"max {_time(max(times))}."
         )
     return text
@@ -170,7 +171,7 @@ def _timeline(run: Run) -> Iterable[Markup]:
     )
     yield tag("details", tag("summary", "The phases, as a table"), _phase_table(run))
     if run.faults:
-        summary = tag("summary", f"{_count(len(run.faults), 'fault')}, as a table")
+        summary = tag("summary", f"{counted(len(run.faults), 'fault')}, as a table")
         yield tag("details", summary, _fault_table(run.faults))
 
 
@@ -365,7 +366,7 @@ def _deaths(deaths: Sequence[Death]) -> Iterable[Markup]:
         for death in deaths[:ROWS_MAX]
     ]
     each = _table("deaths", ["reported at", "process", "cause"], rows, len(deaths), numbers=(0,))
-    yield tag("details", tag("summary", f"{_count(len(deaths), 'death')}, one by one"), each)
+    yield tag("details", tag("summary", f"{counted(len(deaths), 'death')}, one by one"), each)
 
 
 def _notes(run: Run) -> Iterable[Markup]:
@@ -419,7 +420,3 @@ def _time(ms: float) -> str:
     if ms < 120_000:
         return f"{ms / 1000:.1f} s".replace(".0 s", " s")
     return f"{ms // 60_000:.0f} min {ms % 60_000 / 1000:.0f} s"
-
-
-def _count(number: int, one: str, many: str = "") -> str:
-    return f"{number:,} {one if number == 1 else many or one + 's'}"

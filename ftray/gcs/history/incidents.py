@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from ftray.base.wire.placement import SCALE_DOWN
+from ftray.base.wire.text import counted
 from ftray.gcs.history.events import (
     COUNTED,
     ENDS_OF_NODES,
@@ -70,16 +71,12 @@ def task_row(task: FailedTask) -> Row:
 
 
 def _message_of(event: Event) -> str:
-    counted = COUNTED.get(event.kind)
-    if counted is None:
+    known = COUNTED.get(event.kind)
+    if known is None:
         dropped = event.kind == "events_dropped"
-        return f"{_count(event.count, 'event')} not recorded: too many at once" if dropped else event.kind
+        return f"{counted(event.count, 'event')} not recorded: too many at once" if dropped else event.kind
     names = ", ".join(dict.fromkeys(each.name for each in event.examples if each.name))
-    return f"{_count(event.count, NOUNS[counted.subject])} {counted.phrase}" + (f": {names}" if names else "")
-
-
-def _count(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    return f"{counted(event.count, NOUNS[known.subject])} {known.phrase}" + (f": {names}" if names else "")
 
 
 def outcomes_of_jobs(events: Iterable[Row]) -> dict[str, Row]:
@@ -135,8 +132,8 @@ def incidents(events: Iterable[Row]) -> list[Row]:
 
 
 def _is_outcome(event: Row) -> bool:
-    counted = COUNTED.get(event["kind"])
-    return counted is not None and counted.effect != LOST
+    known = COUNTED.get(event["kind"])
+    return known is not None and known.effect != LOST
 
 
 def _assign(episodes: list[_Episode], event: Row) -> None:
@@ -254,7 +251,7 @@ def _loss(subject: str, episode: _Episode, ends: Mapping[str, float]) -> Row | N
         "pending": pending,
         "start_s": start_s,
         "end_s": None if pending else _last_needed_s(events),
-        "summary": f"{_count(lost, NOUNS[subject])} {COUNTED[kinds[LOST]].phrase}: {', '.join(parts)}",
+        "summary": f"{counted(lost, NOUNS[subject])} {COUNTED[kinds[LOST]].phrase}: {', '.join(parts)}",
         "outcomes": dict(outcomes),
         "examples": _examples(events, kinds[LOST]),
     }

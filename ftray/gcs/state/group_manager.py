@@ -22,8 +22,9 @@ from math import inf
 import msgspec
 
 from ftray.base.backoff import Backoff
-from ftray.base.ids import bundle_resources
+from ftray.base.ids import bundle_resources, short
 from ftray.base.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
+from ftray.base.wire.text import listed
 from ftray.gcs.state.commands import AnyCommand, GroupInfeasible, GroupPlacing
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_placement import choose_nodes, missing, search_cost
@@ -426,4 +427,4 @@ def _reason(group: GroupRecord, needed: dict[NodeRequest, Effect]) -> str:
 
 
 def _some(nodes: list[bytes]) -> str:
-    return ", ".join(node_id.hex()[:12] for node_id in nodes[:4]) + (f" and {len(nodes) - 4} more" if nodes[4:] else "")
+    return listed([short(node_id) for node_id in nodes], 4)

@@ -16,7 +16,7 @@ from struct import Struct
 
 import msgspec
 
-from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replace_file, unique_beside
 from ftray.gcs.state.errors import BackupError, GcsError, SnapshotVersionError
 from ftray.gcs.state.state import GcsState
 
@@ -48,8 +48,14 @@ def write_backup(path: str, backup: Backup) -> int:
     target = os.path.realpath(path)
     try:
         _check_replaceable(path)
-        with replacing(target, durable=True, mode=0o600, temporary=unique_beside(target)) as fd:
-            write_all(fd, _HEADER.pack(MAGIC, VERSION, len(body), _checksum(VERSION, body)), body)
+        replace_file(
+            target,
+            _HEADER.pack(MAGIC, VERSION, len(body), _checksum(VERSION, body)),
+            body,
+            durable=True,
+            mode=0o600,
+            temporary=unique_beside(target),
+        )
     except OSError as error:
         raise BackupError(f"cannot write {path}: {error.strerror or error}") from None
     return _HEADER.size + len(body)

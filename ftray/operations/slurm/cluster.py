@@ -24,6 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from ftray.base.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
+from ftray.base.wire.text import listed
 from ftray.operations.slurm.agent import REPORT_PREFIX, Plan, Report
 from ftray.operations.slurm.allocation import step_environment
 from ftray.operations.slurm.commands import SlurmError, not_installed
@@ -39,11 +40,6 @@ SRUN_EXIT_S = 5.0
 class _InterruptedError(Exception):
     def __init__(self, signum: int) -> None:
         self.signum = signum
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_SHOWN_MAX
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _write_orders(step: subprocess.Popen[bytes], orders: queue.SimpleQueue[bytes | None]) -> None:
@@ -82,7 +78,7 @@ class AllocationCluster:
                 self._start_step(srun)
             address, roots = self._form(timeout_s)
             heads = self._plan.heads
-            self._say(f"{len(roots)} node(s) ready; heads: {_listed(heads)}; address: {address}")
+            self._say(f"{len(roots)} node(s) ready; heads: {listed(heads, NAMES_SHOWN_MAX)}; address: {address}")
             with contextlib.ExitStack() as cleanup:
                 root = self._local_root(roots) or cleanup.enter_context(session_root(None))
                 fd, token_file = tempfile.mkstemp(prefix="token", dir=root)  # It ends with the root.
@@ -143,8 +139,9 @@ class AllocationCluster:
                 try:
                     arrived = self._events.get(timeout=max(0.0, deadline - time.monotonic()))
                 except queue.Empty:
+                    late = [each for each in nodes if each not in reports[event]]
                     raise SlurmError(
-                        f"{_listed([each for each in nodes if each not in reports[event]])} did not join the cluster "
+                        f"{listed(late, NAMES_SHOWN_MAX)} did not join the cluster "
                         f"within {timeout_s:g} s: check the node with `sinfo` and the network between the nodes, "
                         "exclude it with `sbatch --exclude`, or allow more time with --timeout"
                     ) from None

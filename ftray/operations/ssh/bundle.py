@@ -31,6 +31,7 @@ import xxhash
 
 from ftray.base.atomic_files import replacing
 from ftray.base.origins import FTRAY_FOLDER
+from ftray.base.requirements import normal_name
 from ftray.driver.file_selection import Patterns, select_files
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.operations.ssh.messages import SshError
@@ -149,16 +150,12 @@ def required_distributions(requirements: Sequence[str]) -> list[metadata.Distrib
                 raise SshError(message, "install it on this machine first") from None
             continue
         found[distribution.name] = distribution
-        extras = {_normal(each) for each in (match[2] or "").split(",")}
+        extras = {normal_name(each.strip()) for each in (match[2] or "").split(",")}
         for needed in distribution.requires or ():
-            only_for = {_normal(each) for each in re.findall(r"""extra\s*==\s*["']([^"']+)""", needed)}
+            only_for = {normal_name(each.strip()) for each in re.findall(r"""extra\s*==\s*["']([^"']+)""", needed)}
             if needed not in todo and (not only_for or only_for & extras):
                 todo.append(needed)
     return list(found.values())
-
-
-def _normal(name: str) -> str:
-    return re.sub(r"[-_.]+", "-", name.strip().lower())
 
 
 def _tree(top: Path, target: str) -> Iterator[tuple[str, str]]:

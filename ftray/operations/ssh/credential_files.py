@@ -9,7 +9,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.tls_setting import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from ftray.operations.ssh.messages import Credentials
 
@@ -23,8 +23,7 @@ def write_private(path: Path, text: str) -> bool:
         if path.read_bytes() == data:
             return False
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
-    with replacing(str(path), durable=True, mode=0o600) as fd:
-        write_all(fd, data)
+    replace_file(str(path), data, durable=True, mode=0o600)
     return True
 
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.text import is_text
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import dir_lock
@@ -130,8 +130,7 @@ def write_token(session_dir: str, token: bytes) -> None:
 
 def write_node_json(session_dir: str, node: dict[str, Any]) -> None:
     """Announces the node: from now on `find_sessions` finds it."""
-    with replacing(os.path.join(session_dir, "node.json")) as fd:
-        write_all(fd, json.dumps(node).encode())
+    replace_file(os.path.join(session_dir, "node.json"), json.dumps(node).encode())
 
 
 def read_session(session_dir: str, state: State = State.HERE) -> dict[str, Any] | None:

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 import msgspec
 
 from ftray.base import system
-from ftray.base.atomic_files import replacing, write_all
+from ftray.base.atomic_files import replace_file
 from ftray.base.wire.paths import parts_inside
 from ftray.raylet.session.folders import remove_tree
 
@@ -144,8 +144,7 @@ def _read_baseline(copy: str) -> dict[bytes, Stamp]:
 
 
 def _write_baseline(copy: str, baseline: dict[bytes, Stamp]) -> None:
-    with replacing(f"{copy}.baseline") as fd:
-        write_all(fd, msgspec.msgpack.encode(baseline))
+    replace_file(f"{copy}.baseline", msgspec.msgpack.encode(baseline))
 
 
 def _stamp(status: os.stat_result) -> Stamp:

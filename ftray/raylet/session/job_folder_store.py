@@ -24,7 +24,7 @@ from collections.abc import Container, Sequence
 
 import msgspec
 
-from ftray.base.atomic_files import replacing, unique_beside, write_all
+from ftray.base.atomic_files import replace_file, unique_beside
 from ftray.base.config import Config
 from ftray.base.wire.paths import received
 from ftray.raylet.session import dir_lock, job_copies
@@ -230,5 +230,4 @@ def _read_label(path: str) -> Label:
 
 def _write_label(path: str, label: Label) -> None:
     target = os.path.join(path, LABEL)
-    with replacing(target, temporary=unique_beside(target)) as fd:
-        write_all(fd, msgspec.json.encode(label))
+    replace_file(target, msgspec.json.encode(label), temporary=unique_beside(target))

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.base.wire.text import visible
+from ftray.base.wire.text import counted, visible
 from ftray.chaos import record
 from ftray.chaos.faults import FaultKind
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis
@@ -181,7 +181,7 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
             RESULTS, "failed", first.message, [f"seed {first.seed}, after: {'; '.join(first.story)}", *first.details]
         )
     gaps = [f"the death of {listed(list(tally.spared), NAMES_MAX)}"] if tally.spared else []
-    gaps += [f"{_count(count, 'run')} in which {why}" for why, count in tally.excused.most_common(2)]
+    gaps += [f"{counted(count, 'run')} in which {why}" for why, count in tally.excused.most_common(2)]
     called = tally.called.union(search.first.outcome.sites if search.first is not None else ())
     if tally.faults and (missed := sorted(called - tally.interrupted)):
         gaps.append(f"faults during {listed([f'`{name}`' for name in missed], NAMES_MAX)}, which no seed has struck")
@@ -194,7 +194,9 @@ def _determinism(search: Search) -> Check:
         return _nondeterminism(*search.unrepeatable)
     if not search.tally.repeated:
         return Check(DETERMINISM, "undecided", f"{NOT_CHECKED}no run was repeated")
-    return Check(DETERMINISM, "held", f"{_count(search.tally.repeated, 'run')} repeated exactly in another interpreter")
+    return Check(
+        DETERMINISM, "held", f"{counted(search.tally.repeated, 'run')} repeated exactly in another interpreter"
+    )
 
 
 def _nondeterminism(attempt: Attempt, second: Outcome) -> Check:
@@ -235,8 +237,4 @@ def _notes(search: Search) -> list[str]:
         notes.append(f"The search ended early, after {tally.endless} runs that would not end.")
     faults = ", ".join(f"{count:,} {kind}" for kind, count in tally.faults.most_common()) or "none"
     failed = f" ({listed([str(each) for each in tally.failed], SEEDS_MAX)})" if tally.failed else ""
-    return [*notes, f"{_count(tally.seeds, 'seed')}, {len(tally.failed):,} failed{failed}. Faults: {faults}."]
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}{'s' if number != 1 else ''}"
+    return [*notes, f"{counted(tally.seeds, 'seed')}, {len(tally.failed):,} failed{failed}. Faults: {faults}."]

@@ -347,8 +347,8 @@ def measure(head: Head) -> dict[str, float]:
     found["links"] = len(host._links) + len(server._links)
     if (leader := server._leader) is not None:
         actors = sum(1 + len(each.sent) for each in leader.actors._tracked.values())
-        tables = (leader.actors.placement._holds, leader.groups._tracked, leader.health._nodes, server.loads)
-        found["managers' memory"] = actors + sum(map(len, tables))
+        others = len(leader.actors.placement._holds) + len(leader.groups._tracked) + len(leader.health._nodes)
+        found["managers' memory"] = actors + others + len(server.loads)
     return found
 
 
