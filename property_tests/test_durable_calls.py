@@ -159,10 +159,10 @@ class Calls(RuleBasedStateMachine):
             self.log.begun.remove(delivery.key)
             if delivery.call.caller:
                 self.replies[delivery.key] = delivery.reply
-        for delivery in self.having("AWAITING_RESEND"):
-            if delivery.key in self.replies:
-                delivery.reply = self.replies[delivery.key]
-                self.move(delivery, "STAGED")
+                for waiting in self.having("AWAITING_RESEND"):
+                    if waiting.key == delivery.key:
+                        waiting.reply = delivery.reply
+                        self.move(waiting, "STAGED")
         for delivery in batch:
             self.move(delivery, "STAGED")
         self.commit()
