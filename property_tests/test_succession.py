@@ -1,8 +1,8 @@
 """Owner recovery without a cluster: all nodes' state machines, under any order of messages, timers and faults.
 
-`succession_world.py` has the model. After each event it asserts that each node's `check()` passes, that no owner has
-two successors, and that nothing is reported dead or freed unless the documented rules allow it. When faults stop,
-nothing may stay pending.
+`succession_world.py` has the model. After each event it asserts that `check_succession` passes for each node, that no
+owner has two successors, and that nothing is reported dead or freed unless the documented rules allow it. When faults
+stop, nothing may stay pending.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from support.models.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.features.succession.logic import machine, owners, phases, rebuilding, replication, roll_calls, takeover
+from ftray.features.succession.logic import owners, phases, rebuilding, replication, roll_calls, takeover
 from ftray.features.succession.logic.node import NodeSuccession
 
 seeds = st.integers(0, 2**32)
@@ -124,7 +124,7 @@ def test_the_search_reaches_all_but_the_rare_transitions(monkeypatch):
 
     def step(table, before, after):
         left.discard((before, after))
-        return machine.step(table, before, after)
+        return phases.step(table, before, after)
 
     for module in (owners, rebuilding, replication, roll_calls, takeover):
         monkeypatch.setattr(module, "step", step)

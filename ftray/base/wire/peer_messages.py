@@ -17,7 +17,7 @@ class PeerHello(Message, tag=1, omit_defaults=True):
     endpoint: str
     pid: int
     generation: Count = 0
-    """See `succession/logic/generations.py`."""
+    """See `succession/logic/records.py`."""
     is_driver: bool = False
 
 

@@ -72,7 +72,7 @@ class Client:
         self.entrypoint = hello.entrypoint
         self.log_to_driver = hello.log_to_driver
         self.generation = 0
-        """The generation of a successor; see `succession/logic/generations.py`."""
+        """The generation of a successor; see `succession/logic/records.py`."""
         self.started_s = system.wall_time()
         self.job_id = b""
         self.exit_reason: str | None = None

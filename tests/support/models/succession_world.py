@@ -27,7 +27,6 @@ from ftray.base.wire.messages import BecomeSuccessor, SuccessorReady, TransferOw
 from ftray.base.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.base.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
 from ftray.features.succession.logic import effects as e
-from ftray.features.succession.logic.generations import after_takeover
 from ftray.features.succession.logic.node import NodeSuccession
 from ftray.features.succession.logic.owners import STARTS_MAX, Start
 from ftray.features.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
@@ -40,13 +39,14 @@ from ftray.features.succession.logic.record_format import (
     repair,
     restore_objects,
 )
-from ftray.features.succession.logic.records import life_key
+from ftray.features.succession.logic.records import after_takeover, life_key
 from ftray.features.succession.logic.replication import LATE, NONE
 from ftray.features.succession.logic.takeover import KEEP_MS, Claim
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
 from ftray.owner.references.objects import INLINE, ObjectTable
 from ftray.owner.references.table import ReferenceTable
+from property_tests.validators.succession import check_succession
 
 JOBS = (b"job1", b"job2")
 NODES_MAX = 4
@@ -302,7 +302,7 @@ class Node:
             else:
                 self.world.trace.append((self, effect))
                 self.carry_out(effect)
-        self.logic.check()
+        check_succession(self.logic)
         return result
 
     def carry_out(self, effect):

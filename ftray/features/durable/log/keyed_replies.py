@@ -19,6 +19,8 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from ftray.base.wire.messages import PushActorTask
 from ftray.features.durable.log.records import DurableLog, KeyedReply, Reply, size_of
 from ftray.owner.tasks.retries import covers
@@ -94,7 +96,7 @@ class KeyedReplies:
                 order.append(key)
                 small[key] = keyed
             else:
-                self._add_any(key, keyed, call)
+                self._add_any(key, keyed, reply)
         expired = []
         while len(order) > self.keys_max:
             expired.append(oldest := order.popleft())
@@ -104,14 +106,13 @@ class KeyedReplies:
             self.has_expired = self.has_news = True
         self._table.rotate(small, expired)
 
-    def _add_any(self, key: bytes, keyed: KeyedReply, call: AnsweredCall) -> None:
+    def _add_any(self, key: bytes, keyed: KeyedReply, reply: bytes | Reply) -> None:
         """Stores a reply that may count against the budget, or replace the exception of an earlier attempt."""
         if (former := self._table.items.get(key)) is not None:
             keyed.serial = former.serial
             self._release(key)
         else:
             self._order.append(key)
-        reply = call.reply
         if type(reply) is not bytes or len(reply) > SMALL_BYTES:
             keyed.mro = reply.mro if type(reply) is Reply and not reply.exits else ()
             self._count(key, reply)
@@ -125,8 +126,7 @@ class KeyedReplies:
 
     def replace_reply(self, key: bytes, reply: Reply | None) -> None:
         """Replaces a reply with another form of itself."""
-        former = self._table.items[key]
-        self._table.set(key, KeyedReply(former.serial, former.method, former.num_returns, reply, former.mro))
+        self._table.set(key, replace(self._table.items[key], reply=reply))
 
     def drop_reply(self, key: bytes) -> None:
         """Drops a reply, and keeps its key."""

@@ -182,8 +182,7 @@ class OutgoingCalls(Generic[T]):
 
     def release_early(self, describe: Callable[[T], EarlyCall]) -> Step[T]:
         """Records the calls that are withheld. The shell adds the calls that are running to the same commit."""
-        step: Step[T] = Step()
-        step.release = [x for x in self.withheld if not x.ended]
+        step = Step(release=[x for x in self.withheld if not x.ended])
         self.withheld = []
         early = self._log.early
         for call in step.release:
@@ -259,8 +258,8 @@ class OutgoingCalls(Generic[T]):
 
     def plan(self) -> Plan[T]:
         """Decides what the next commit has. Calls that are made or end from now on belong to a later one."""
-        plan: Plan[T] = Plan()
-        plan.finished, self.ended = self.ended, []
+        plan = Plan(finished=self.ended)
+        self.ended = []
         for call in plan.finished:
             if call.task_id in self.unfinished:
                 self.unfinished.remove(call.task_id)
@@ -282,7 +281,7 @@ class OutgoingCalls(Generic[T]):
     ) -> Step[T]:
         """Writes the plan to the log, which has the state that goes with it. `function` returns a task's code."""
         log = self._log
-        step: Step[T] = Step()
+        step = Step(finished=plan.finished)
         for call in plan.recorded:
             self._record(call, describe(call.item), function)
         for call in plan.unrecorded:
@@ -300,7 +299,6 @@ class OutgoingCalls(Generic[T]):
             self._alike = {}
             for key in step.unmatched:
                 log.early.remove(key)
-        step.finished = plan.finished
         step.release = [x for x in self.withheld if x.phase is not Phase.MADE and not x.ended]
         self.withheld = [x for x in self.withheld if x.phase is Phase.MADE]
         return step

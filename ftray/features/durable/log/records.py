@@ -366,14 +366,9 @@ class DurableLog:
             self.set_caller(caller, address)
         self.suspects = record.suspects
         self.epoch = record.epoch or self.epoch
-        if (tables := record.tables) is not None:
-            self.outgoing.apply(tables.outgoing)
-            self.functions.apply(tables.functions)
-            self.early.apply(tables.early)
-            self.begun.apply(tables.begun)
-            self.values.apply(tables.values)
-            self.children.apply(tables.children)
-            self.results.apply(tables.results)
+        if record.tables is not None:
+            for table, changes in zip(self._grouped, msgspec.structs.astuple(record.tables)):
+                table.apply(changes)
         self.keyed.apply(record.keyed or {})
         self.entries.apply(record.entries or {})
 
@@ -462,8 +457,9 @@ class DurableLog:
             if len(data) <= room_bytes and self._appended_bytes <= size + LOG_BYTES_MIN:
                 return data, False
         self._appended_bytes = 0
-        whole = Record(VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)
-        whole.epoch = self.epoch
+        whole = Record(
+            VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects, epoch=self.epoch
+        )
         if self.tables_changed or self.tables_bytes:
             self._take_tables(whole, True)
         return _encode(whole), True

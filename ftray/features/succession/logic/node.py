@@ -51,11 +51,6 @@ class NodeSuccession:
             self.local_calls.review()
         return self._effects.popleft() if self._effects else None
 
-    def check(self) -> None:
-        """Raises AssertionError if a state is inconsistent. No effect may be queued."""
-        for part in (self.records, self.owners, self.roll_calls):
-            part.check()
-
     def lives(self, worker_id: bytes) -> bool:
         """Whether a process that has run here is alive or has a successor. One in the replica may just be claimed."""
         return self._view.is_connected(worker_id) or worker_id in self.owners.by_id or self.replica.has(worker_id)

@@ -38,9 +38,7 @@ import msgspec
 from ftray.base.wire.lease_messages import BecomeSuccessor, TransferOwnership
 from ftray.base.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 from ftray.features.succession.logic import effects as e
-from ftray.features.succession.logic.generations import after_crash
 from ftray.features.succession.logic.host_probes import HostProbes
-from ftray.features.succession.logic.machine import step
 from ftray.features.succession.logic.phases import (
     DELEGATED,
     EXITING,
@@ -55,6 +53,7 @@ from ftray.features.succession.logic.phases import (
     TRANSITIONS,
     WAITING,
     OwnerPhase,
+    step,
 )
 from ftray.features.succession.logic.records import Records
 from ftray.features.succession.logic.replication import Replication
@@ -175,16 +174,6 @@ class Owners:
                 del self._gone[next(iter(self._gone))]
         return owner
 
-    def check(self) -> None:
-        """Raises AssertionError if an entry does not fit its phase."""
-        for worker_id, owner in self.by_id.items():
-            phase = owner.phase
-            assert phase not in (ORIGINAL, GONE) and worker_id not in self._gone, owner
-            assert (owner.start is not None) == (phase in PENDING and phase is not FENCED), owner
-            assert bool(owner.delegate) == (phase is DELEGATED), owner
-            assert phase is not SERVING or (owner.endpoint and owner.node_id == self._view.node_id), owner
-            assert phase is not REMOTE or (owner.node_id != self._view.node_id and worker_id not in self._records.own)
-
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def phase_of(self, worker_id: bytes) -> OwnerPhase:
@@ -302,7 +291,7 @@ class Owners:
         records.killed = records.killed or killed
         if not records.needs_successor:
             return False
-        records.generation = after_crash(records.generation)
+        records.generation += 1
         requester = failed.requester if failed is not None else b""
         self._records.put(worker_id, records)
         self._wait(worker_id, _start_from(records)._replace(requester=requester, failures=failures))

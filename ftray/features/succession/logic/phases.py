@@ -1,12 +1,15 @@
 """The phases of an owner as one node sees it, and the legal changes between them.
 
-Role: pure. `owners.py` is the only code that changes a phase.
+Role: pure. `owners.py` is the only code that changes an owner's phase. All state machines of this package use `step`.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+P = TypeVar("P", bound=enum.Enum)
 
 
 class OwnerPhase(enum.Enum):
@@ -53,3 +56,10 @@ TRANSITIONS: Final[dict[OwnerPhase, dict[OwnerPhase, str]]] = {
     GONE: {REMOTE: "announced", WAITING: "request"},
 }
 """From each phase: the next ones, and what leads there."""
+
+
+def step(transitions: Mapping[P, Mapping[P, str]], before: P, after: P) -> P:
+    """Returns `after`. Raises AssertionError if the table does not allow the change."""
+    if after not in transitions[before]:
+        raise AssertionError(f"{before} cannot change to {after.name}. This is a bug in ftray; please report it")
+    return after

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from ftray.base.ids import PUT_INDEX
-from ftray.features.succession.logic.machine import step
+from ftray.features.succession.logic.phases import step
 from ftray.owner.lineage.errors import not_taken_over
 from ftray.owner.references.objects import PENDING, ObjectTable
 from ftray.owner.references.table import ReferenceTable

@@ -1,6 +1,10 @@
 """The records of owners as raylets keep them, and a node's copies of other nodes' records.
 
 Role: pure. Their contents are opaque here; `record_format.py` has the format, and `replication.py` is the sender.
+
+A *generation* numbers the processes that have had one owner id, and a higher one supersedes a lower one. A node
+restarts a crashed owner in the next generation without asking anyone, so a node that is cut off may do that while its
+record replica takes over. The takeover must be higher than any such restart, in generations and in attempt numbers.
 """
 
 from __future__ import annotations
@@ -12,12 +16,21 @@ from msgspec import Struct
 
 from ftray.base.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 from ftray.features.succession.logic.effects import Emit, ReadIncarnation, Reply
-from ftray.features.succession.logic.generations import after_takeover
 
 RECORD_OVERHEAD_BYTES = 150
 """What a record costs in memory besides its data."""
 MEASURES_PER_BUDGET = 8
 """A replica measures all its records whenever this fraction of its budget has arrived."""
+_RESTARTS = 1 << 20
+
+
+def after_takeover(generation: int) -> int:
+    return (generation // _RESTARTS + 1) * _RESTARTS
+
+
+def attempts_skipped(generation: int) -> int:
+    """More attempts of a task than earlier generations can have started since they recorded it."""
+    return 1 << 10 if generation % _RESTARTS else 1 << 16
 
 
 def _size_of(items: dict[bytes, bytes]) -> int:

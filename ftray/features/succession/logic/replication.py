@@ -45,7 +45,7 @@ from ftray.features.succession.logic.effects import (
     Send,
     ToProcess,
 )
-from ftray.features.succession.logic.machine import step
+from ftray.features.succession.logic.phases import step
 from ftray.features.succession.logic.records import Records, life_key
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import RECORD_REPLICAS
@@ -134,13 +134,6 @@ class Replication:
     def named_host(self) -> bytes:
         """The replica, if the GCS names it and it can start a successor now."""
         return self.replica if self.phase is NAMED and self._is_usable(self.replica) else b""
-
-    def check(self) -> None:
-        assert (self.phase is NONE) == (not self.replica) and self.replica not in self._former
-        assert self._only_at.keys() <= self.own.keys()
-        assert self._in_flight_bytes == sum(size for _, size in self._in_flight)
-        assert self._in_flight or not self._outbox, "no acknowledgement will resume the sending"
-        assert self._is_open or self._is_cut_off or self._awaited_dial or not self._waiting
 
     # --- this node's owners ------------------------------------------------------------------------------------------
 

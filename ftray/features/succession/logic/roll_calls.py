@@ -26,8 +26,8 @@ from msgspec import Struct
 
 from ftray.base.wire.owner_messages import BorrowersKnown, RollCall, RollCallAnswer, RollCallProgress
 from ftray.features.succession.logic.effects import After, Connect, Emit, NodeView, ReportObjects, Send, ToProcess
-from ftray.features.succession.logic.machine import step
 from ftray.features.succession.logic.owners import Owners
+from ftray.features.succession.logic.phases import step
 
 PROGRESS_MS = 1_000.0
 
@@ -80,11 +80,6 @@ class RollCalls:
         self.calls: dict[bytes, Call] = {}
         self._number = 0
         self._unasked: dict[bytes, None] = {}
-
-    def check(self) -> None:
-        for call in self.calls.values():
-            assert call.nodes or self._undecided, "nothing will end this roll call"
-            assert call.job_nodes <= call.nodes.keys()
 
     def awaited(self) -> list[bytes]:
         return [node_id for call in self.calls.values() for node_id in call.nodes]

@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from ftray.features.succession.logic.effects import After, Commit, Emit, NodeView, Read
-from ftray.features.succession.logic.machine import step
+from ftray.features.succession.logic.phases import step
 from ftray.features.succession.logic.records import life_key
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS, Namespace

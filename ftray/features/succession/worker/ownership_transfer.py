@@ -24,7 +24,6 @@ from ftray.base.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady,
 from ftray.base.wire.reactor import Link
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.features.durable.caller.keeping import Keepers
-from ftray.features.succession.logic.generations import attempts_skipped
 from ftray.features.succession.logic.lineage_transfer import PackedTasks, make_tasks
 from ftray.features.succession.logic.record_format import (
     CreatedActor,
@@ -39,6 +38,7 @@ from ftray.features.succession.logic.record_format import (
     repair,
     restore_objects,
 )
+from ftray.features.succession.logic.records import attempts_skipped
 from ftray.features.succession.worker.escapes import EXIT_WAIT_S, Escapes
 from ftray.features.succession.worker.successor import Successor
 from ftray.gcs.state.tables import ActorRecord

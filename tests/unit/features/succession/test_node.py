@@ -12,9 +12,8 @@ from ftray.base.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.base.wire.owner_messages import RecordObjects
 from ftray.features.succession.logic import effects as e
 from ftray.features.succession.logic import owners
-from ftray.features.succession.logic.generations import after_takeover
 from ftray.features.succession.logic.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
-from ftray.features.succession.logic.records import Records, life_key
+from ftray.features.succession.logic.records import Records, after_takeover, life_key
 from ftray.features.succession.logic.replication import LATE, NAMING, PART_BYTES, WINDOW_BYTES
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
 
