@@ -29,7 +29,7 @@ from ftray.base.config import Config
 from ftray.base.origins import namespace_of
 from ftray.base.serialization.instructions import names_changed_by, reads_to_fill, uses_of_globals
 from ftray.base.serialization.pickler import is_ndarray, registered
-from ftray.base.serialization.places import UNBOUND, space_of
+from ftray.base.serialization.places import UNBOUND, container_type, space_of
 from ftray.base.serialization.reached_code import CACHED_FUNCTION, WRAPPED, is_of_library, is_sent_by_value
 
 log = logging.getLogger("ftray.worker")
@@ -44,7 +44,6 @@ RESIZES_MAX = 100
 take quadratic time."""
 _WITHOUT_PARTS = frozenset((NoneType, bool, int, float, complex, ModuleType))
 _IMMUTABLE_TYPE = 1 << 8
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _PLAIN_WRAPPERS = frozenset((SimpleNamespace, ChainMap, UserDict, UserList))
 
 
@@ -54,7 +53,7 @@ class Leaf:
     def __init__(self, value: Any, resizes: int) -> None:
         self.value = value
         self.resizes = resizes
-        self._kind = _container_type(value)
+        self._kind = container_type(value)
         self._size = self._kind.__len__(value) if self._kind else 0
         self.sample = self._sample()
         self._contents = _contents(value)
@@ -77,12 +76,6 @@ class Leaf:
             return not self.is_resized() and all(map(is_, self._sample(), self.sample))
         except RuntimeError:  # Another thread is changing it.
             return False
-
-
-def _container_type(value: Any) -> Any:
-    """The built-in base of a container, whose methods are used in place of a subclass's."""
-    kind = type(value)
-    return next(each for each in _CONTAINERS if issubclass(kind, each)) if issubclass(kind, _CONTAINERS) else None
 
 
 def _items(kind: Any, value: Any) -> Iterable[Any]:
@@ -311,7 +304,7 @@ class Watch:
     def _add_object(self, variable: Variable, value: Any) -> list[Any]:
         """Watches a container or an instance, and returns the values in it that are not variables."""
         kind = type(value)
-        base = _container_type(value)
+        base = container_type(value)
         is_large = base is not None and base.__len__(value) > variable.room[0] and id(value) not in self.shapes
         if is_large or (base is None and kind is not object and not _is_record(kind)):
             self._add_leaf(variable, value)
@@ -374,7 +367,7 @@ def keys_of(holder: Any) -> list[Any]:
 
 def _contents_of(value: Any) -> list[Any]:
     """The items of a container, and the attributes of an instance. Keys are among them."""
-    base = _container_type(value)
+    base = container_type(value)
     keys = keys_of(value) if base is None or (type(value) is not base and _is_record(type(value))) else []
     contents = [*keys, *(space_of(value, key).get(key, UNBOUND) for key in keys)]
     if base is dict:

@@ -35,18 +35,12 @@ from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.codec import Serialized, serialize
+from ftray.base.serialization.reductions import SCALARS
 from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.exceptions import SerializationError
 from ftray.features.checkpoints import class_ids, results
 from ftray.features.checkpoints.calls import Call, Function
-from ftray.features.checkpoints.fingerprint import (
-    SCALARS,
-    Fingerprinter,
-    UnstableError,
-    class_name,
-    combine,
-    encode_plain,
-)
+from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, class_name, combine, encode_plain
 from ftray.features.checkpoints.footprints.cached_files import Cache
 from ftray.features.checkpoints.footprints.traces import Trace, Tracer, has_traced_parent
 from ftray.features.checkpoints.formats import Large

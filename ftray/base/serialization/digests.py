@@ -29,6 +29,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from ftray.base.serialization.codec import SMALL_ITEMS_MAX, Serialized, is_plain
 from ftray.base.serialization.digest_pickler import pickle_for_digest
 from ftray.base.serialization.pickler import is_ndarray
+from ftray.base.serialization.reductions import MARSHAL_VERSION
 from ftray.base.wire.values import PARTIAL_MAX
 
 SAMPLE_WINDOWS = 16
@@ -37,8 +38,6 @@ LONG_DOUBLE_BYTES = 10
 _MASK_ATTRIBUTE = b"\x8c\x05_mask"
 _NUMBERS = frozenset((type(None), bool, int, float))
 _ATOMS = _NUMBERS | {str, bytes, bytearray}
-_MARSHAL_WITHOUT_MEMO = 2
-"""The newest version of that format which does not record shared objects."""
 
 
 def comparable_form(value: Any, packed: Serialized, is_part: bool = False) -> Serialized:
@@ -48,7 +47,7 @@ def comparable_form(value: Any, packed: Serialized, is_part: bool = False) -> Se
     if not (packed.refs or packed.has_code or (is_part and _may_share(value))):
         return packed
     if not packed.buffers and is_plain(value, type(value)):
-        inband = marshal.dumps(value, _MARSHAL_WITHOUT_MEMO)
+        inband = marshal.dumps(value, MARSHAL_VERSION)
         return Serialized(inband, (), (), len(inband))
     if (pickled := pickle_for_digest(value, len(packed.inband), packed.states or {})) is None:
         return packed

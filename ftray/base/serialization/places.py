@@ -6,12 +6,14 @@ index of a closure cell; or a function, class or instance and the name of an att
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
 from types import CellType, FunctionType, MemberDescriptorType
 from typing import Any
 
 UNBOUND: Any = object()
 """The value of a variable that does not exist."""
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 
 
 class _Slot:
@@ -62,3 +64,9 @@ def assign(holder: Any, key: Any, value: Any) -> None:
         type.__setattr__(holder, key, value)
     else:
         space_of(holder, key)[key] = value
+
+
+def container_type(value: Any) -> Any:
+    """The built-in base of a container, whose methods are used in place of a subclass's. None for any other value."""
+    kind = type(value)
+    return next(each for each in _CONTAINERS if issubclass(kind, each)) if issubclass(kind, _CONTAINERS) else None

@@ -1,4 +1,4 @@
-"""What the pickler and the reducers of libraries share: the protocol, and a call that runs when it is unpickled.
+"""What picklers, reducers and digests share: their formats, and a call that runs when it is unpickled.
 
 Role: data.
 """
@@ -9,6 +9,10 @@ from collections.abc import Callable
 from typing import Any
 
 PROTOCOL = 5
+MARSHAL_VERSION = 2
+"""The newest format of `marshal` whose output does not depend on which objects are shared or interned."""
+SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
+"""The types that `marshal` writes, and whose instances have no parts. Stored digests depend on both constants."""
 
 
 class Call:

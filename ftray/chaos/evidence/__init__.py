@@ -2,5 +2,5 @@
 
 Role: shell, inside the program's processes. `observing` subscribes to the runtime's events, `recorder` turns them into
 the facts of `verdicts/facts.py`, `variables` finds state that changes, and `own_code` tells the user's code from
-the rest. `repeats` reports the `digests` of results and states, and `restarting` prepares a restarted driver.
+the rest. `repeats` reports the digests of results and states, and `restarting` prepares a restarted driver.
 """

@@ -10,24 +10,54 @@ slowed into a hang. Calls beyond the budget are sampled.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
+from itertools import islice
+from pickle import PickleBuffer
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
 from ftray.base import system
+from ftray.base.serialization import content_digests
+from ftray.base.serialization.libraries import reduce_by_content
 from ftray.base.wire.messages import ActorCreation, PushTask
-from ftray.chaos.evidence.digests import digest_of
 from ftray.chaos.verdicts.repeats import Digests, Repeatable, Returned, StateChange
 from ftray.features.durable.actor.reads import saved_attributes
+from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.worker.execution.state import Push
 
+WORK_MAX = 50_000
+"""The most work for one value, in the units of `content_digests.py`."""
 BUDGET = 100_000
-"""The initial budget, in the units of `digests.py`."""
+"""The initial budget."""
 RESULT_ALLOWANCE = 2
 STATE_ALLOWANCE = 300
 """What each result adds to its function's budget, and each call to that of each attribute."""
 REPORT_WORK = 40
 """The work of reporting one result."""
 ATTRIBUTES_MAX = 100
+
+
+def digest_of(value: Any) -> tuple[bytes | None, int]:
+    """Returns a digest that is the same for equal values in any process, or None, and the work that it took."""
+    return content_digests.digest_of(value, _pickled_content, WORK_MAX, is_sample=False)
+
+
+def _pickled_content(value: Any) -> object:
+    """What a pickle of an object would contain."""
+    kind = type(value)
+    if kind is PickleBuffer:
+        return value.raw()
+    if isinstance(value, type | FunctionType | BuiltinFunctionType | ModuleType):
+        return value.__name__
+    if issubclass(kind, ObjectRef):  # Each attempt makes new ids, and reducing a reference would pin its object.
+        return None
+    if kind.__module__.startswith("ftray.features.checkpoints."):
+        raise ValueError("a large result has been replaced by the name of its file")
+    if isinstance(reduced := reduce_by_content(value, 5), str):
+        return reduced
+    _, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    too_many = WORK_MAX * content_digests.SCALARS_PER_UNIT  # A value with this many items gets no digest anyway.
+    return arguments, state, list(islice(items or (), too_many)), dict(islice(pairs or (), too_many))
 
 
 def is_replayed(spec: ActorCreation, cls: type | None) -> bool:

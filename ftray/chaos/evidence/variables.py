@@ -9,60 +9,41 @@ from __future__ import annotations
 import itertools
 import random
 import sys
-from collections import deque
 from contextlib import suppress
-from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from ftray.base.origins import namespace_of
+from ftray.base.serialization import content_digests
 from ftray.base.serialization.reached_code import Reach, UserCode, Variable
 from ftray.chaos.evidence.own_code import is_users, is_users_module
 from ftray.util.durable_dict import DurableDict
 
-ITEMS_MAX = 500
-DEPTH_MAX = 6
+WORK_MAX = 4_096
+"""The most work for one variable, in the units of `content_digests.py`."""
+ENTRIES_MAX = 125
 BUFFER_BYTES_MAX = 1 << 20
-_SCALARS = (type(None), bool, int, str, bytes)
 _CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
 _RANDOM_NAMES = frozenset(
     ("random", "default_rng", "secrets", "urandom", "uuid1", "uuid4", "rand", "randn", "randperm")
 )
 
 
-def _is_users_class(cls: type) -> bool:
-    return cls.__module__ == "__main__" or is_users_module(sys.modules.get(cls.__module__))
-
-
 def digest(value: object) -> int:
     """Equal for equal values, within one process."""
-    budget = iter(range(ITEMS_MAX))
+    return hash(content_digests.digest_of(value, _content_of, WORK_MAX, is_sample=True)[0])
 
-    def reduced(each: Any, depth: int) -> object:
-        kind = type(each)
-        if kind in _SCALARS:
-            return each
-        if kind in (float, itertools.count):
-            return repr(each)
-        for base in (dict, list, tuple, set, frozenset, deque):
-            if issubclass(kind, base):
-                items = dict.items(each) if base is dict else base.__iter__(each)
-                taken = [item for item, _ in zip(items, budget)] if depth < DEPTH_MAX else []
-                return base.__len__(each), *(reduced(item, depth + 1) for item in taken)
-        if issubclass(kind, DurableDict):  # Its own methods would mark the entries as touched.
-            entries = namespace_of(each)["_entries"].by_key
-            first = [(entry.key, entry.value) for entry in itertools.islice(entries.values(), ITEMS_MAX // 4)]
-            return len(entries), reduced(first, depth)
-        if kind.__module__ in ("builtins", "array", "numpy"):
-            with suppress(TypeError, ValueError), memoryview(each) as view:
-                return view.tobytes() if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes
-        if _is_users_class(kind) or kind.__name__ == "SimpleNamespace":
-            return reduced(namespace_of(each), depth + 1)
-        return kind.__name__
 
-    try:
-        return hash(reduced(value, 0))
-    except RuntimeError:  # Another thread is changing it.
-        return 0
+def _content_of(value: Any) -> object:
+    """An object of a library counts only by its type."""
+    kind = type(value)
+    if issubclass(kind, DurableDict):  # Its own methods would mark the entries as touched.
+        entries = namespace_of(value)["_entries"].by_key
+        return len(entries), [(entry.key, entry.value) for entry in itertools.islice(entries.values(), ENTRIES_MAX)]
+    if kind.__module__ == "numpy":  # a scalar, or a subclass of the array
+        with suppress(TypeError, ValueError), memoryview(value) as view:
+            return view.tobytes() if view.nbytes <= BUFFER_BYTES_MAX else view.nbytes
+    return namespace_of(value) if _Program().has_class(kind) or kind is SimpleNamespace else None
 
 
 def instance_digest(instance: object) -> int:

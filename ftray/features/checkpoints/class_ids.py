@@ -24,7 +24,8 @@ from cloudpickle import cloudpickle
 from xxhash import xxh3_64_hexdigest
 
 from ftray.base.serialization.reached_code import closure_values
-from ftray.features.checkpoints.fingerprint import SCALARS, class_name, encode_plain, find_by_name
+from ftray.base.serialization.reductions import SCALARS
+from ftray.features.checkpoints.fingerprint import class_name, encode_plain, find_by_name
 
 _MARKS = " marks"
 """Ends the key of a class's marks."""

@@ -40,14 +40,10 @@ from xxhash import xxh3_128_digest
 
 from ftray.base.serialization.libraries import array_attributes, has_numpy_pickle, reduce_by_content
 from ftray.base.serialization.pickler import registered
-from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.serialization.reductions import MARSHAL_VERSION, PROTOCOL, SCALARS
 from ftray.features.checkpoints.bytecode import Summary, Use, summarize
 from ftray.features.checkpoints.canonical_forms import canonical_form
 from ftray.features.checkpoints.modules import Sources, version_of
-
-SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
-MARSHAL_VERSION = 2
-"""The newest format whose output does not depend on which objects are shared or interned."""
 
 _BOOKKEEPING = frozenset(
     (

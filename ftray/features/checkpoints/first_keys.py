@@ -10,8 +10,9 @@ import sys
 from types import FunctionType, ModuleType
 from typing import Any
 
+from ftray.base.serialization.reductions import SCALARS
 from ftray.features.checkpoints.bytecode import summarize
-from ftray.features.checkpoints.fingerprint import SCALARS, Fingerprinter, encode_plain
+from ftray.features.checkpoints.fingerprint import Fingerprinter, encode_plain
 from ftray.features.checkpoints.modules import imported_by, version_of
 
 _DYNAMIC = frozenset(("globals", "eval", "exec"))

@@ -21,7 +21,8 @@ from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import Any
 
-from ftray.features.checkpoints.fingerprint import MARSHAL_VERSION, SCALARS, combine
+from ftray.base.serialization.reductions import MARSHAL_VERSION, SCALARS
+from ftray.features.checkpoints.fingerprint import combine
 from ftray.features.checkpoints.spilling_map import SpillingMap
 
 NO_SCOPE = 0

@@ -10,8 +10,7 @@ import pytest
 
 from ftray.base.wire.messages import PushActorTask, PushTask
 from ftray.chaos.evidence import variables
-from ftray.chaos.evidence.digests import WORK_MAX, digest_of
-from ftray.chaos.evidence.repeats import RepeatRecorder
+from ftray.chaos.evidence.repeats import WORK_MAX, RepeatRecorder, digest_of
 from ftray.chaos.verdicts import repeats
 from ftray.chaos.verdicts.diagnosis import Callee, Finding, Hit
 from ftray.chaos.verdicts.facts import Fact, Facts

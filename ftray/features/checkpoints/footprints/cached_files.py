@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from types import CodeType, FrameType, FunctionType, ModuleType
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from ftray.base import system
 from ftray.base.origins import is_users_module
+from ftray.base.serialization.places import container_type
 from ftray.features.checkpoints.footprints.file_events import Origin, Stack
 from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import File, Footprint
@@ -169,10 +170,7 @@ def _shape(holder: Any) -> list[int]:
 
 
 def _length(value: Any) -> int:
-    for container in (dict, list, set, tuple, frozenset, deque):
-        if issubclass(type(value), container):
-            return container.__len__(value)
-    return 0
+    return 0 if (base := container_type(value)) is None else int(base.__len__(value))
 
 
 def _parts(value: Any) -> list[Any]:

@@ -19,13 +19,11 @@ from typing import Any
 
 from ftray.base.serialization.libraries import reduce_by_content
 from ftray.base.serialization.reached_code import closure_values
+from ftray.base.serialization.reductions import MARSHAL_VERSION, SCALARS
 from ftray.features.durable.pickling.background import is_asyncio_primitive
 from ftray.owner.shell.objects.refs import ObjectRef
 
 DIGEST_BYTES = 8
-_SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
-_MARSHAL_VERSION = 2
-"""The last one whose output does not depend on the identity of objects."""
 _REFLECTION = frozenset(("super", "locals", "vars", "eval", "exec", "_getframe", "currentframe"))
 
 
@@ -49,8 +47,8 @@ def _hash(*parts: Any) -> bytes:
 
 def _digest(value: Any, seen: dict[int, tuple[Any, bytes]], with_closures: bool) -> bytes:
     kind = type(value)
-    if kind in _SCALARS or (kind in (list, tuple) and _SCALARS.issuperset(map(type, value))):
-        return _hash(marshal.dumps(value, _MARSHAL_VERSION))
+    if kind in SCALARS or (kind in (list, tuple) and SCALARS.issuperset(map(type, value))):
+        return _hash(marshal.dumps(value, MARSHAL_VERSION))
     if id(value) not in seen:
         seen[id(value)] = value, b"cycle"
         seen[id(value)] = value, _hash(kind.__name__.encode(), *_parts(value, kind, seen, with_closures))
@@ -121,7 +119,7 @@ class Readers:
         if names is None:
             return None
         attributes = getattr(instance, "__dict__", {})
-        return names if all(name in attributes and type(attributes[name]) in _SCALARS for name in names) else None
+        return names if all(name in attributes and type(attributes[name]) in SCALARS for name in names) else None
 
 
 def digest_of_attributes(instance: Any, names: Iterable[str]) -> bytes:

@@ -30,14 +30,15 @@ import threading
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from itertools import islice
 from typing import Any
 
+from ftray.base.origins import namespace_of
+from ftray.base.serialization import content_digests
 from ftray.base.serialization.by_value import arrivals_of
 from ftray.base.serialization.reached_code import Reach, UserCode, Variable, functions_in
 from ftray.features.durable.pickling import background
 from ftray.features.durable.pickling.memory_table import Loss
-from ftray.features.durable.pickling.paths import SCALARS, paths_of
+from ftray.features.durable.pickling.paths import paths_of
 from ftray.features.durable.pickling.sentinels import is_sentinel
 from ftray.features.durable.pickling.writes import Writes
 
@@ -49,10 +50,8 @@ EARLY_COMMITS = 16
 PAUSE_MIN_COMMITS = 100
 WATCHED_MAX = 16
 """The number of mutable values that each commit looks at. The others are checked on the schedule."""
-ITEMS_MAX = 64
-DEPTH_MAX = 3
-BYTES_MAX = 4 << 10
-"""The limits of a fingerprint."""
+WORK_MAX = 400
+"""The most work for the fingerprint of one value, in the units of `content_digests.py`."""
 
 _CONTAINERS = (list, dict, set, deque, bytearray, array.array)
 _RESTORERS = ("__setstate__", "__reduce__", "__reduce_ex__")
@@ -230,27 +229,14 @@ class Audit:
             return False
         return not getattr(vars(kind).get("__dataclass_params__"), "frozen", False)
 
-    def _fingerprint(self, value: Any, depth: int = 0) -> Any:
+    def _fingerprint(self, value: Any) -> bytes | None:
         """Changes with the value, if the change is near its start or alters a length."""
-        self._work += 1
-        kind = type(value)
-        if kind in SCALARS:
-            return value if value == value else "nan"
-        if depth == DEPTH_MAX or not (kind is tuple or self._is_mutable(value)):
-            return id(value)
-        if kind is itertools.count:
-            return repr(value)
-        if _is_array(value):
-            step = value.size * value.itemsize // BYTES_MAX + 1
-            self._work += 20
-            return value.shape, value.flat[::step].tobytes()
-        try:
-            items: Any = value if issubclass(kind, (*_CONTAINERS, tuple)) else vars(value)
-            first = list(islice(items.values() if isinstance(items, dict) else items, ITEMS_MAX >> 2 * depth))
-            count = len(items)
-        except Exception:  # It has no `__dict__`, another thread changes it, or its own code has raised.
-            return None
-        return count, [self._fingerprint(each, depth + 1) for each in first]
+        digest, work = content_digests.digest_of(value, self._content_of, WORK_MAX, is_sample=True)
+        self._work += 1 + work
+        return digest
+
+    def _content_of(self, value: Any) -> object:
+        return namespace_of(value) if self._is_mutable(value) else id(value)
 
 
 def _is_array(value: Any) -> bool:

@@ -11,9 +11,9 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from ftray.base.serialization.diagnostics import parts_of
+from ftray.base.serialization.reductions import SCALARS
 
 PARTS_MAX = 100_000
-SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
 _LEAVES = SCALARS | {bytearray, memoryview, FunctionType, ModuleType}
 
 

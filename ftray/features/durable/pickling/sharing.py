@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from ftray.base.serialization.reductions import SCALARS
 from ftray.features.durable.pickling.entries import Entries, Entry
-from ftray.features.durable.pickling.paths import SCALARS
 
 _CONSTANTS = {
     "asyncio": ("AbstractEventLoop",),
