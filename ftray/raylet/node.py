@@ -1,7 +1,8 @@
 """Assembles a node from its specification, and runs its main task.
 
 Role: wiring. `Node` builds the parts in dependency order (session, arena, fork server, reactor, GCS, raylet). Its main
-task joins the cluster, waits for a reason to stop, and shuts down. `main.py` is the process around it.
+task joins the cluster, waits for a reason to stop, and shuts down. `operations/node/` has the process around it, and
+its `Features`.
 
 Rules: the fork server is forked before trio runs, and before there are threads or other descriptors to inherit. A stop
 reaps all workers and the fork server, and removes the files.
@@ -14,8 +15,8 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, MutableMapping
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
@@ -24,7 +25,7 @@ from ftray.base.config import Config, config_from
 from ftray.base.ids import NODE_ID_BYTES, address_resources
 from ftray.base.token_variables import TOKEN_FILE_VARIABLE
 from ftray.base.wire.endpoints import tcp_endpoint
-from ftray.base.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, ROLE_GATEWAY
+from ftray.base.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
 from ftray.base.wire.internal_errors import log_error
 from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.base.wire.reactor import Handler, Link, Reactor
@@ -61,11 +62,10 @@ from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import Replicate
-    from ftray.features.durable.node.replica import HeadDirectory
-    from ftray.operations.client.node.gateway import Gateway
-    from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.base.query_server import Query
+    from ftray.raylet.base.successors import Successors
     from ftray.raylet.dashboard import DashboardSupervisor
+    from ftray.raylet.raylet import Raylet
 
 log = logging.getLogger("ftray.raylet")
 
@@ -78,15 +78,34 @@ HEADS_BEAT_SHARE = 0.2
 """The value of `HEAD_BEAT_SHARE` while another head leads; the Raft links supplement the node's own link."""
 
 
+class Features(Protocol):
+    """The features that run in a node and lie above the raylet. The first two methods are those of `RayletFeatures`."""
+
+    def successors(self, raylet: Raylet) -> Successors: ...
+
+    def read_has_state(self, actor_id: bytes, done: Callable[[bool], None]) -> None: ...
+
+    def attach(self, node: Node) -> None:
+        """Connects the features to a node that is assembled and does not run yet."""
+
+    async def start(self) -> None:
+        """Runs when the node has joined its cluster, before it is reported as ready. Raises FtrayError."""
+
+    def on_replicated(self, hosting: GcsHost, has_new_directory: bool) -> None:
+        """This head has become one of several, with a new server."""
+
+
 class Node:
     """Owns all parts of one node. Construct it before any thread starts; raises FtrayError or OSError."""
 
-    def __init__(self, spec: NodeSpec, environ: MutableMapping[str, str], storage: NodeStorage | None = None) -> None:
+    def __init__(
+        self, spec: NodeSpec, environ: MutableMapping[str, str], features: Features, storage: NodeStorage | None = None
+    ) -> None:
         self.spec = spec
+        self.features = features
         self.warning = ""
         """A warning for the user who starts the node."""
         self.dashboard: DashboardSupervisor | None = None
-        self.autoscaler: AutoscalerHost | None = None
         self._cleanups: list[Callable[[], None]] = []
         """Run in reverse order."""
         self._offered: dict[str, float] | None = None
@@ -105,9 +124,9 @@ class Node:
         except ValueError as error:
             raise SpecError(str(error)) from None
         spill = {"FTRAY_SPILL_DIRECTORY": spec.spill_directory} if spec.spill_directory else {}
-        self._storage = storage or LocalStorage({**environ, **spill}, config)
-        self.session_dir = self._storage.open_session(spec.session_root, token)
-        self._cleanups.append(self._storage.close_session)
+        self.storage = storage or LocalStorage({**environ, **spill}, config)
+        self.session_dir = self.storage.open_session(spec.session_root, token)
+        self._cleanups.append(self.storage.close_session)
         if spec.token:  # Workers and jobs then reach the cluster under any address, as the user who gave it does.
             environ[TOKEN_FILE_VARIABLE] = os.path.join(self.session_dir, "token")
         try:
@@ -127,7 +146,6 @@ class Node:
         # A node that joins may get a lost node's actors at once, and then never be idle.
         fork_server = start_by_fork(fork_server_spec, imports_first=not spec.head and not spec.of_driver)
         # Imported after the fork, since the fork server does not need them.
-        from ftray.raylet.autoscaling.host import AutoscalerHost
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.failure import NodeFailure
         from ftray.raylet.gcs_events import GcsEvents
@@ -142,7 +160,7 @@ class Node:
         cluster_id = ANY_CLUSTER
         tokens = Tokens(token)
         if spec.head:
-            cluster_id, tokens = identity_of_head(spec, token, self._storage.files)
+            cluster_id, tokens = identity_of_head(spec, token, self.storage.files)
         self._has_retired_token = token not in tokens.accepted
         token = tokens.in_use
         reactor = self.reactor = Reactor(
@@ -156,14 +174,13 @@ class Node:
         endpoints = endpoints_of(spec.address) if spec.address and not spec.head else []
         bind = bind_address(spec)
         hosting = None
-        directory = None
         address = tcp_endpoint(LOOPBACK, 0)  # `Joiner` chooses it, once the other members are known.
         if spec.head:
             hosting = GcsHost(
                 spec,
                 reactor,
                 session_dir,
-                self._storage.files,
+                self.storage.files,
                 cleanups,
                 lambda error: events.on_head_failed(error),
                 partial(listen_tcp, reactor, spec, bind),
@@ -171,7 +188,8 @@ class Node:
             )
             address = hosting.listens
             endpoints = hosting.endpoints
-            directory = self._keep_directory(hosting)
+            if hosting.directory is not None:
+                self.storage.keep(hosting.directory)  # The journal of an idle cluster is old, and needed.
         self.hosting: GcsHost | None = hosting
         gcs = self.gcs = GcsClient(
             reactor,
@@ -200,13 +218,13 @@ class Node:
             gpus=gpus,
             address=address,
             tls_dir=self._tls_dir,
-            job_files_root=self._storage.job_files_root,
+            job_files_root=self.storage.job_files_root,
             accelerators=self._accelerators,
             memory_bytes=min(each.limit_bytes for each in memory_readings(memory_groups())),
         )
 
         raylet = self.raylet = Raylet(
-            reactor, services, self, info, gcs, arena, directory, fork_server, fork_server_spec
+            reactor, services, self, info, gcs, arena, self.features, fork_server, fork_server_spec
         )
         cleanups += (raylet.transfers.close, raylet.handover.close, raylet.close)
         self._failure = NodeFailure(reactor, hosting, raylet.clients, raylet.avoid, self.log_path)
@@ -271,9 +289,8 @@ class Node:
             raylet.job_folders,
         )
         if hosting is not None:
-            self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
-            route = partial(self._route_head_queries, self.autoscaler, hosting, events.announce_again)
-            raylet.query_server.register_later(route)
+            raylet.query_server.register_later(partial(self._route_head_queries, hosting, events.announce_again))
+        self.features.attach(self)
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
 
@@ -291,23 +308,14 @@ class Node:
 
         self.raylet.query_server.register(TakeTokenStep, self._tokens.on_query)
 
-    def _keep_directory(self, hosting: GcsHost) -> HeadDirectory | None:
-        from ftray.features.durable.node.replica import HeadDirectory
-
-        if hosting.directory is None:
-            return None
-        self._storage.keep(hosting.directory)  # the journal of an idle cluster is old, and needed
-        return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
-
-    def _route_head_queries(self, autoscaler: AutoscalerHost, hosting: GcsHost, announce: Callable[[], None]) -> None:
-        from ftray.base.wire.node_queries import AnnounceStop, GetAutoscalerStatus, Replicate
+    def _route_head_queries(self, hosting: GcsHost, announce: Callable[[], None]) -> None:
+        from ftray.base.wire.node_queries import AnnounceStop, Replicate
 
         def announce_stop(query: Query[AnnounceStop]) -> None:
             hosting.server.announce_stop()
             query.reply({})
 
         self.raylet.query_server.register(AnnounceStop, announce_stop)
-        self.raylet.query_server.register(GetAutoscalerStatus, autoscaler.on_query)
         self.raylet.query_server.register(Replicate, partial(self._replicate, hosting, announce))
 
     def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query[Replicate]) -> None:
@@ -315,16 +323,16 @@ class Node:
         had_directory = hosting.directory is not None
         if is_sole_head(hosting) and (self.exit.reason or not self.membership.registered):
             raise ValueError("it is starting or stopping; try again")
-        if changed := hosting.replicate():
+        changed = hosting.replicate()
+        new_directory = hosting.directory if changed and not had_directory else ""
+        if changed:
             log.info("this head is replicated from now on; its state is in %s", hosting.directory)
             self.gcs.own_endpoint = hosting.listens
-            if self.autoscaler is not None:
-                self.autoscaler.attach(hosting.server)
-            if not had_directory and (directory := self._keep_directory(hosting)) is not None:
-                self.raylet.state_replica.gain_directory(directory)
-                self._tokens.save()
-                announce()
-        new_directory = hosting.directory if changed and not had_directory else ""
+            self.features.on_replicated(hosting, bool(new_directory))
+        if new_directory:
+            self.storage.keep(new_directory)
+            self._tokens.save()
+            announce()
         query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory or ""})
 
     # --- the main task ------------------------------------------------------------------------------------------------
@@ -347,8 +355,7 @@ class Node:
                     self.warning = "; ".join(filter(None, (self.warning, RETIRED_TOKEN)))
                 if self._tls_dir:
                     self._watch_certificates()
-                if self.autoscaler is not None and self.spec.autoscaling is not None:
-                    await self.autoscaler.store(self.gcs, self.spec.autoscaling)
+                await self.features.start()
                 if self.dashboard is not None:
                     await self.dashboard.start()
                 self._announce()
@@ -356,7 +363,7 @@ class Node:
                 on_failed(error)
                 self.exit.code = 1
             else:
-                self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self._storage.touch)
+                self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self.storage.touch)
                 await self._shutdown.wait_for_request(on_ready)
             with self._services.locked():
                 self.raylet.flush()
@@ -425,7 +432,7 @@ class Node:
             known["launched"] = True
         if self.hosting is not None and self.hosting.directory:
             known["gcs_dir"] = self.hosting.directory
-        self._storage.announce({**self.ready(), **known})
+        self.storage.announce({**self.ready(), **known})
 
     def _on_registered(self, first: bool) -> None:
         self.raylet.on_registered(first)
@@ -453,15 +460,7 @@ class Node:
     # --- for the raylet (`NodeControl`) -------------------------------------------------------------------------------
 
     def _accept(self, link: Link) -> Handler | None:
-        if self.exit.reason:
-            return None
-        return self._gateway.accept(link) if link.role == ROLE_GATEWAY else self.raylet.accept(link)
-
-    @cached_property
-    def _gateway(self) -> Gateway:
-        from ftray.operations.client.node.gateway import Gateway  # Most nodes never see a client.
-
-        return Gateway(self.reactor, self._services, self.info, self.gcs, self.ready)
+        return None if self.exit.reason else self.raylet.accept(link)
 
     def stop(self, reason: str) -> None:
         self.exit.stop(reason)

@@ -2,25 +2,25 @@
 
 Role: wiring, and the procedures that span components: a client's death, a node's death, and fencing. A component takes
 the lower ones that it uses. It reaches higher ones through events, and through callbacks that it gets at construction.
-Handlers and subscribers run under the reactor's lock, in the order given here.
+Handlers and subscribers run under the reactor's lock, in the order given here. The raylet imports no feature: one
+registers its own messages and subscribes to events, and the raylet asks it only what `RayletFeatures` declares.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray.base.ids import lease_base
 from ftray.base.wire import messages as m
 from ftray.base.wire import node_messages as n
-from ftray.base.wire import owner_messages as o
 from ftray.base.wire.fence_messages import FenceLease, LeaseSettled
 from ftray.base.wire.group_messages import GroupMessage
 from ftray.base.wire.handover import Handover
-from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_STATE_REPLICA, ROLE_TOOL, ROLE_TRANSFER
+from ftray.base.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
 from ftray.base.wire.head_messages import GcsLoads
 from ftray.base.wire.lease_messages import LibrariesImported, PreloadMismatch
 from ftray.base.wire.process_endpoints import parse_process_endpoint
@@ -37,10 +37,6 @@ from ftray.base.wire.store_messages import (
 )
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits
 from ftray.base.wire.wait_queries import FactsWanted
-from ftray.features.durable.node.maintenance import CopyMaintenance, replica_candidates
-from ftray.features.durable.node.replica import HeadDirectory, StateReplica
-from ftray.features.succession.logic.node import REPLIES, REQUESTS
-from ftray.features.succession.node.service import Succession, View
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
 from ftray.raylet.admin.driver_notices import DriverNotices
@@ -57,15 +53,15 @@ from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.admin.wait_facts import LocalFacts
 from ftray.raylet.admin.wait_surveys import WaitSurveys
-from ftray.raylet.autoscaling.resting_actors import RestingActors
-from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.job_costs import JobCosts
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.base.services import Services
+from ftray.raylet.base.successors import Successors
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.base.viewer_masks import ViewerMasks
 from ftray.raylet.base.worker_queries import WorkerQueries
@@ -79,8 +75,10 @@ from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.cluster.relay import ClientRelay
-from ftray.raylet.drain.draining import NodeControl, NodeDrain
+from ftray.raylet.drain.draining import Drainable, NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
+from ftray.raylet.drain.resting_actors import RestingActors
+from ftray.raylet.drain.usage_reports import UsageReports
 from ftray.raylet.drain.worker_eviction import WorkerEviction
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
@@ -122,6 +120,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.raylet")
 
+NO_STABLE_NODE = "no stable node is reachable"
+
+
+class RayletFeatures(Protocol):
+    """What the raylet asks of the features above it."""
+
+    def successors(self, raylet: Raylet) -> Successors:
+        """Makes the node's part of succession. Of the raylet's attributes, only `info` may be read during this call."""
+
+    def read_has_state(self, actor_id: bytes, done: Callable[[bool], None]) -> None:
+        """Finds out whether a saved state of a durable actor may exist."""
+
 
 class Raylet:
     def __init__(
@@ -132,7 +142,7 @@ class Raylet:
         info: NodeInfo,
         gcs: GcsClient,
         arena: Arena,
-        directory: HeadDirectory | None,
+        features: RayletFeatures,
         forked: ForkServerProcess,
         fork_server_spec: ForkServerSpec,
     ) -> None:
@@ -140,6 +150,16 @@ class Raylet:
         self.services = services
         self.info = info
         self.gcs = gcs
+        self.acceptors: dict[int, Callable[[Link], Handler | None]] = {}
+        """For each role of an incoming link, the function that returns its handler."""
+        self.exposures: list[Callable[[str], tuple[int, str, str]]] = []
+        """Functions that count one kind of copy which lacks a stable node. Each takes the cause that is common to all
+        kinds, if any, and returns the count, the kind and the cause."""
+        self.on_heads_changed: Event[[]] = Event()
+        self.on_leaders_suspects: Event[[Iterable[bytes]]] = Event()
+        self.on_fencing: Event[[int]] = Event()
+        """This incarnation of the node was fenced. Its processes are still there."""
+        successors = self.successors = features.successors(self)
         config = reactor.config
         node_id = info.node_id
         status = self.status = NodeStatus()
@@ -187,7 +207,9 @@ class Raylet:
         setups = self.setups = WorkerSetups(reactor, clients, processes, pool, exits, environments)
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)
-        actors = Actors(reactor, status, gcs, clients, processes, exits, environments, setups, leases)
+        actors = Actors(
+            reactor, status, gcs, clients, processes, exits, environments, setups, leases, features.read_has_state
+        )
         self.fences = LeaseFences(reactor, clients, processes, leases)
         self.mismatches = PreloadMismatches(processes, leases, actors)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
@@ -204,24 +226,9 @@ class Raylet:
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
         self.memory = MemoryMonitor(reactor, clients, processes, leases, actors, self.supervisor)
 
-        succession = self.succession = Succession(
-            reactor,
-            View(info, status, clients, processes, peers, demand.view),
-            gcs,
-            clients,
-            processes,
-            pool,
-            exits,
-            peers,
-            loads,
-            jobs,
-            store,
-            copies,
-        )
-        owners = succession.owners
-        when_decided = succession.when_decided
-        self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, succession.logic, when_decided)
-        self.unreported = UnreportedResults(node_id, peers, store, copies, succession.logic, when_decided)
+        owners = successors.owners
+        self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, successors)
+        self.unreported = UnreportedResults(node_id, peers, store, copies, successors)
         self.eviction = WorkerEviction(
             reactor, status, clients, processes, setups, leases, actors, groups, owners, demand.view
         )
@@ -231,20 +238,13 @@ class Raylet:
             Purpose.DRAIN: self.migration,
             Purpose.COPY: self.replicas,
         }
-        candidates = partial(replica_candidates, node_id, peers, demand.view.stays, gcs)
-        self.state_replica = StateReplica(reactor, services, info, status, candidates, directory)
-        self.copy_maintenance = CopyMaintenance(
-            reactor, info, status, gcs, peers, self.state_replica, demand.view.stays
-        )
         self.job_logs = JobLogQueries(reactor, services, info, status, gcs)
         job_files = FileHandover(reactor, services, info, gcs, peers, demand.view.stays, job_folders)
-        drained = (self.eviction, self.migration, self.copy_maintenance, succession, self.job_logs, job_files)
+        drained: list[Drainable] = [self.eviction, self.migration, self.job_logs, job_files]
         self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, owners)
-        self.relay = ClientRelay(
-            reactor, info, clients, peers, self.liveness, owners, demand, when_decided, self.outlook
-        )
+        self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand, self.outlook)
         self.client_server = ClientServer(reactor, info, status, clients, processes, pool, jobs, self.relay)
         self.handover = Handover(reactor, self._socket_of, owners.is_pending)
         router = self.client_server.router
@@ -268,6 +268,12 @@ class Raylet:
         self.query_server.register_later(partial(self._route_queries, control))
         self._explain_waits()
 
+        self.acceptors |= {
+            ROLE_CLIENT: lambda link: self.client_server,
+            ROLE_RAYLET: lambda link: self.peer_server,
+            ROLE_TOOL: lambda link: self.query_server,
+            ROLE_TRANSFER: pulls.accept,
+        }
         self._route_clients()
         self._route_peers()
         self._subscribe_to_local_events()
@@ -301,15 +307,13 @@ class Raylet:
         return self.demand.own_load(asked, self.quarantine.reason)
 
     def _greeting(self, node_id: bytes) -> list[m.Message]:
-        owners = self.succession.owners
-        leases = dict.fromkeys(sorted(owners.pending()), ()) | self.demand.leases_at(node_id)
-        successors = map(owners.announcement, owners.announced())
+        leases = dict.fromkeys(sorted(self.successors.owners.pending()), ()) | self.demand.leases_at(node_id)
         incarnations = self.peers.alive[node_id].incarnation, self.peers.incarnation
-        return [n.NodeHello(self.info.node_id, leases, node_id, *incarnations), *successors]
+        return [n.NodeHello(self.info.node_id, leases, node_id, *incarnations), *self.successors.announcements()]
 
     def _needed(self) -> list[bytes]:
         parts = (self.demand, self.leases, self.pulls, self.slices, self.prefetches, self.replicas, self.relay)
-        found = [node_id for part in (*parts, self.succession.logic) for node_id in part.needed_nodes()]
+        found = [node_id for part in (*parts, self.successors) for node_id in part.needed_nodes()]
         return [*found, *self.jobs.driver_nodes.values(), *self.store.current_owner_nodes()]
 
     def _socket_of(self, worker_id: bytes) -> str:
@@ -322,13 +326,8 @@ class Raylet:
         """The handler for an incoming link."""
         if link.process:
             return self.handover.accept(link)
-        if link.role == ROLE_TRANSFER:
-            return self.pulls.accept(link)
-        if link.role == ROLE_STATE_REPLICA:
-            return self.state_replica.accept(link)
-        if link.role == ROLE_CLIENT:
-            return self.client_server
-        return self.query_server if link.role == ROLE_TOOL else self.peer_server if link.role == ROLE_RAYLET else None
+        acceptor = self.acceptors.get(link.role)
+        return acceptor(link) if acceptor is not None else None
 
     def _route_clients(self) -> None:
         leases = self.leases
@@ -369,11 +368,7 @@ class Raylet:
         local.register(m.ObjectsMovedAck, self.relay.on_move_seen)
         local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
-        local.register_with_payload(m.TransferOwnership, self.succession.on_exit)
-        local.register(o.RecordObjects, self.succession.on_records)
-        local.register(o.RollCallAnswer, self.succession.on_roll_call_answer)
         local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))
-        local.register(m.SuccessorReady, self.succession.on_successor_ready)
         local.register(m.CollectGarbage, self.garbage.on_request)
         local.register(m.TraceEvents, self.traces.on_worker_events)
         remote.register(m.LeaseDemand, leases.demand)
@@ -408,18 +403,13 @@ class Raylet:
         replies.register(n.LeasesEnded, lambda peer, message: self.demand.end_leases(message.lease_ids))
         replies.register(n.ObjectsFound, self.copies.on_found)
         replies.register(n.ObjectsTaken, self.mover.on_taken)
-        for request in REQUESTS:
-            requests.register_with_payload(request, lambda link, *each: self.succession.on_message(link.peer, *each))
-        for reply in REPLIES:
-            replies.register_with_payload(reply, lambda peer, *each: self.succession.on_message(peer.node_id, *each))
 
     def _on_remote_liveness_check(self, client: Client, message: m.CheckLiveness) -> None:
-        self.succession.when_decided(partial(self.liveness.on_check_liveness, client, message))
+        self.successors.when_decided(partial(self.liveness.on_check_liveness, client, message))
 
     def _route_queries(self, control: NodeControl) -> None:
         """Runs when the first query arrives, and builds the components that do nothing but answer queries."""
         from ftray.base.wire import node_queries as q
-        from ftray.raylet.admin.exposure import exposed_copies
         from ftray.raylet.admin.local_status import LocalStatus
         from ftray.raylet.admin.log_queries import LogQueries
         from ftray.raylet.admin.node_calls import QueryRelay
@@ -437,7 +427,6 @@ class Raylet:
         demand = self.demand
         supervisor = self.supervisor
         services = self.services
-        records = self.succession.logic.records
         local = LocalStatus(
             self.info,
             gcs,
@@ -450,7 +439,7 @@ class Raylet:
             self.groups,
             demand,
             supervisor,
-            partial(exposed_copies, self.info, self.peers, self.replicas, self.state_replica, records),
+            self._exposed_copies,
         )
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
         state = StateQueries(
@@ -492,7 +481,6 @@ class Raylet:
             lambda query: query.reply({"runtime_envs": self.environments.rows(query.mask is not None)}),
         )
         server.register(q.GetPeers, state.on_peers)
-        server.register(q.ListActorStates, lambda query: query.reply({"actor_states": self.state_replica.rows()}))
         server.register(q.GetStartTimes, lambda query: query.reply(local.start_times()))
         server.register(q.Relay, relay.on_query)
         server.register(q.GetStacks, processes.on_stack)
@@ -508,6 +496,21 @@ class Raylet:
         server.register(q.ReadJobFile, self.job_folders.on_read)
         server.register(q.DeleteJobFiles, self.job_folders.on_delete)
         server.register(q.TakeJobFiles, self.job_folders.on_take)
+
+    def _exposed_copies(self) -> list[str]:
+        """Returns one line for each kind of copy that should be on a stable node and is not, for `ftray status`."""
+        peers = self.peers
+        if not peers.started:
+            return []
+        stable = peers.domains.stable
+        cause = "" if self.info.node_id in stable or any(map(peers.reachable, stable)) else NO_STABLE_NODE
+        objects, refusal = self.replicas.exposed()
+        kinds = [(objects, "objects", cause or refusal), *(count(cause) for count in self.exposures)]
+        return [
+            f"{kind} with no copy on a stable node: {count:,}" + (f" ({why})" if why else "")
+            for count, kind, why in kinds
+            if count
+        ]
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
@@ -555,7 +558,7 @@ class Raylet:
         elif isinstance(message, GcsLoads):
             self.far.on_answer(message)
             if message.with_room is None:
-                self.succession.handle(self.succession.logic.records.on_leaders_suspects, message.suspects)
+                self.on_leaders_suspects.emit(message.suspects)
         elif isinstance(message, GroupMessage):
             self.groups.on_request(message)
         else:
@@ -591,11 +594,8 @@ class Raylet:
         node_id = self.info.node_id
         leases = self.leases
         demand = self.demand
-        succession = self.succession
         self.client_server.on_worker_registered.subscribe(
-            lambda client: self.logs.set_warning([]),
-            lambda client: leases.dispatch_soon(),
-            succession.on_worker_registered,
+            lambda client: self.logs.set_warning([]), lambda client: leases.dispatch_soon()
         )
         self.client_server.on_client_gone.subscribe(self._on_client_death)
         self.client_server.on_last_output_due.subscribe(self.last_output.send)
@@ -608,7 +608,6 @@ class Raylet:
         self.jobs.on_job_ended.subscribe(self.job_folders.on_job_ended)
         self.jobs.on_job_ended.subscribe(self.processes.on_job_ended)
         self.jobs.on_remote_job.subscribe(self.preloading.on_remote_job)
-        self.supervisor.on_reaped.subscribe(partial(succession.handle, succession.owners.on_reaped))
         leases.devices.on_warning.subscribe(self.logs.notify)
         self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))
         self.jobs.on_job_ended.subscribe(partial(self.task_queries.collect, then=leases.kill_idle_of))
@@ -628,12 +627,7 @@ class Raylet:
         self.memory.on_measured.subscribe(self.process_queries.on_measured)
         self.query_server.on_disconnected.subscribe(self.process_queries.on_disconnected)
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
-        succession.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
-        succession.on_abandoned.subscribe(self.liveness.on_death)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
-        self.drain.on_started.subscribe(self.copy_maintenance.on_drain_started)
-        self.state_replica.on_added.subscribe(self.copy_maintenance.on_added)
-        self.state_replica.on_unused.subscribe(self.copy_maintenance.on_unused)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
         self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone, self.usage.on_disconnected)
         self.dispatcher.on_dispatched.subscribe(self.usage.on_changed)
@@ -645,34 +639,21 @@ class Raylet:
         relay = self.relay
         leases = self.leases
         demand = self.demand
-        succession = self.succession
-        logic = self.succession.logic
-        peers.on_record.subscribe(
-            succession.on_node_record, demand.on_record, self.copy_maintenance.on_nodes_changed, self.replicas.on_record
-        )
-        peers.on_record.subscribe(self.outlook.on_record)
-        peers.on_checked.subscribe(self.outlook.review)
+        peers.on_record.subscribe(demand.on_record, self.replicas.on_record, self.outlook.on_record)
         self.outlook.on_changed.subscribe(relay.on_suspects_changed)
         peers.on_joined.subscribe(self._on_node_joined)
         peers.on_linked.subscribe(lambda peer: demand.view.watch(peer.node_id))
         peers.on_unlinked.subscribe(demand.on_unlinked, server.on_unlinked)
         peers.on_connected.subscribe(self._on_node_connected)
         peers.on_disconnected.subscribe(self._on_node_disconnected)
-        peers.on_suspects_changed.subscribe(self.copy_maintenance.on_nodes_changed, relay.on_suspects_changed)
+        peers.on_suspects_changed.subscribe(relay.on_suspects_changed)
         peers.on_suspect.subscribe(self._on_node_suspect)
         peers.on_recovered.subscribe(self.replicas.on_reachable, leases.on_recovered)
-        peers.on_checked.subscribe(lambda period_ms: succession.handle(logic.records.review), demand.on_checked)
+        peers.on_checked.subscribe(self.outlook.review, demand.on_checked)
         peers.on_listed_dead.subscribe(self.prefetches.on_node_death)
         peers.on_node_death.subscribe(self._on_node_death)
-        server.on_hello.subscribe(
-            lambda link, _: succession.handle(logic.on_hello, link.peer),
-            peers.on_hello,
-            leases.on_hello,
-            self.loads.on_hello,
-            self.migration.on_hello,
-        )
+        server.on_hello.subscribe(peers.on_hello, leases.on_hello, self.loads.on_hello, self.migration.on_hello)
         server.on_client_gone.subscribe(self.pulls.on_client_gone, leases.on_owner_gone)
-        server.on_owner_gone.subscribe(partial(succession.handle, succession.owners.on_reported_dead))
         relay.on_prefetched.subscribe(self.prefetches.on_reply)
         self.loads.on_received.subscribe(demand.on_load)
 
@@ -680,10 +661,8 @@ class Raylet:
         self.replicas.on_record(record)
         self.usage.on_node_joined()
         self.demand.on_joined(record)
-        self.succession.handle(self.succession.logic.on_node_joined, record.node_id)
 
     def _on_node_connected(self, peer: Peer) -> None:
-        self.succession.handle(self.succession.logic.on_connected, peer.node_id)
         self.replicas.on_reachable(peer)
         self.demand.on_connected(peer)
         self.prefetches.on_connected(peer.node_id)
@@ -692,7 +671,6 @@ class Raylet:
         self.copies.on_connected(peer)
 
     def _on_node_disconnected(self, peer: Peer) -> None:
-        self.succession.handle(self.succession.logic.records.on_link_changed, peer.node_id)
         self.replicas.on_unreachable(peer)
         self.demand.on_disconnected(peer)
         self.drain.on_disconnected(peer)
@@ -700,7 +678,6 @@ class Raylet:
         self._stop_waiting_for(peer)
 
     def _on_node_suspect(self, peer: Peer) -> None:
-        self.succession.handle(self.succession.logic.records.review)
         self.replicas.on_unreachable(peer)
         self.leases.on_suspect(peer)
         self.demand.on_suspect(peer)
@@ -714,8 +691,6 @@ class Raylet:
         self.copies.on_unreachable(peer)
 
     def _on_node_death(self, peer: Peer) -> None:
-        # First: the later steps must find the fate of its owners undecided, and leave their objects alone.
-        self.succession.on_node_death(peer)
         # What this node has sent there or expected from there.
         self.replicas.on_node_death(peer)
         self.transfers.abandon_node(peer.address)
@@ -735,9 +710,7 @@ class Raylet:
         self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)
         self.process_queries.on_client_gone(client, activity)
-        has_successor = self.succession.on_client_gone(client)
-        start = self.succession.owners.start_of(worker_id)
-        has_died = not has_successor or (start is not None and start.crashed)  # and so have the actors that it owned
+        has_successor, has_died = self.successors.on_client_gone(client)
         if has_died:
             self.exits.on_link_closed(client, activity, reason)
         if not has_successor:
@@ -786,12 +759,12 @@ class Raylet:
         self.jobs.on_gcs_connected()
 
     def on_heads(self) -> None:
-        self.state_replica.announce_candidates()
+        self.on_heads_changed.emit()
 
     def on_fenced(self, reason: str, incarnation: int) -> None:
         """Ends all work here, since other nodes have taken it over."""
         self.history.on_fenced(incarnation)
-        self.succession.on_fenced(incarnation)
+        self.on_fencing.emit(incarnation)
         self.actors.on_fenced(f"its node was fenced: {reason}")
         for client in list(self.clients.by_id.values()):
             self.processes.kill(client.worker_id, f"its node was fenced: {reason}")

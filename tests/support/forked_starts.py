@@ -38,13 +38,15 @@ import warnings
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 PRELOADED = {
     "node": (
-        "ftray.raylet.main",
+        "ftray.operations.node.main",
         "ftray.raylet.node",
         "ftray.raylet.raylet",
         "ftray.raylet.joining",
-        "ftray.raylet.autoscaling.host",
+        "ftray.operations.node.autoscaler_host",
         "ftray.raylet.admin.archive",
-        "ftray.features.durable.node.replica",
+        "ftray.features.durable.node.maintenance",
+        "ftray.features.succession.node.service",
+        "ftray.operations.node.features",
         "ftray.raylet.gcs_host",
         "ftray.worker.main",
         "ftray.api.remote_function",
@@ -101,7 +103,7 @@ def recognise(command, directory):
     options = command[1:3] if command[1:3] == ["-W", "error"] else command[1:2] if command[1:2] == ["-P"] else []
     words = command[1 + len(options) :]
     match words:
-        case ["-c", code] if options == ["-P"] and code.endswith("from ftray.raylet.main import main; main()"):
+        case ["-c", code] if options == ["-P"] and code.endswith("from ftray.operations.node.main import main; main()"):
             return "node", options, words
         case _ if options == ["-P"]:
             return None
@@ -339,7 +341,7 @@ def program(kind, options, words, path):
         sys.warnoptions.append("error")
         warnings.simplefilter("error")
     if kind == "node":  # Without a further frame, since ftray knows the bottom of a worker's stack.
-        return sys.modules["ftray.raylet.main"].main
+        return sys.modules["ftray.operations.node.main"].main
     if kind == "command":
         return functools.partial(runpy._run_module_as_main, words[1])
     names = vars(sys.modules["__main__"])

@@ -55,7 +55,7 @@ class NodeProcess:
         self.root = tempfile.mkdtemp(prefix="ft-", dir="/tmp")  # short, because paths of sockets must be
         environ = {"PYTHONHASHSEED": "0", **os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}"}
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "ftray.raylet.main"],
+            [sys.executable, "-m", "ftray.operations.node.main"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, start_new_session=True,
         )  # fmt: skip
         complete = {

@@ -18,10 +18,10 @@ from ftray.base.wire.wait_queries import (
     ProcessFactsWanted,
     ResourceFacts,
 )
-from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.worker_queries import Reply, WorkerQueries
+from ftray.raylet.drain.usage_reports import UsageReports
 from ftray.raylet.leasing.actors import Actors, HostedActor
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.scheduling.bundles import BundleToken

@@ -11,13 +11,17 @@ P = ParamSpec("P")
 
 
 class Event(Generic[P]):
-    """Calls its subscribers synchronously, in the order in which `raylet.py` has subscribed them."""
+    """Calls its subscribers synchronously, in the order in which they were subscribed."""
 
     def __init__(self) -> None:
         self._subscribers: list[Callable[P, object]] = []
 
     def subscribe(self, *subscribers: Callable[P, object]) -> None:
         self._subscribers += subscribers
+
+    def subscribe_first(self, subscriber: Callable[P, object]) -> None:
+        """Adds a subscriber ahead of the present ones, for a feature whose state they read."""
+        self._subscribers.insert(0, subscriber)
 
     def emit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         for subscriber in self._subscribers:

@@ -17,7 +17,6 @@ Rules
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
@@ -27,9 +26,9 @@ from ftray.base.wire.node_messages import CheckOwners, ClientDied, FromRemoteCli
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.base.wire.router import Router, decode_payload
 from ftray.exceptions import ProtocolError
-from ftray.features.succession.logic.node import NodeSuccession
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
+from ftray.raylet.base.successors import Successors
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 
@@ -46,8 +45,7 @@ class ObjectOwners(Protocol):
 
 
 class PeerServer:
-    """Handles the links that other nodes open. A link's `peer` is the node's id. `when_decided(then)` delays a call
-    until the successors of dead nodes' owners are known."""
+    """Handles the links that other nodes open. A link's `peer` is the node's id."""
 
     def __init__(
         self,
@@ -57,8 +55,7 @@ class PeerServer:
         peers: PeerNodes,
         jobs: Jobs,
         owners: ObjectOwners,
-        succession: NodeSuccession,
-        when_decided: Callable[[Callable[[], object]], None],
+        successors: Successors,
     ) -> None:
         self._reactor = reactor
         self._node_id = node_id
@@ -66,9 +63,9 @@ class PeerServer:
         self._peers = peers
         self._jobs = jobs
         self._owners = owners
-        self._lives = succession.lives
-        self._has_moved = succession.owners.has_moved
-        self._when_decided = when_decided
+        self._lives = successors.lives
+        self._has_moved = successors.owners.has_moved
+        self._when_decided = successors.when_decided
         self.router: Router[Link] = Router("another node")
         self.client_router: Router[Client] = Router("a client of another node")
         self.on_hello: Event[[Link, dict[bytes, tuple[int, ...]]]] = Event()

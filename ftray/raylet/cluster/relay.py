@@ -22,13 +22,13 @@ from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.router import decode_payload
 from ftray.base.wire.store_messages import ObjectsPrefetched
 from ftray.exceptions import ProtocolError
-from ftray.features.succession.logic.owners import Owners
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.successors import Successors
 from ftray.raylet.cluster.outlook import Outlook
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
@@ -55,8 +55,6 @@ class RemoteLeases(Protocol):
 
 
 class ClientRelay:
-    """`when_decided(then, node_id)` delays a call until the successors of dead nodes' owners are known."""
-
     def __init__(
         self,
         reactor: Reactor,
@@ -64,9 +62,8 @@ class ClientRelay:
         clients: Clients,
         peers: PeerNodes,
         liveness: Liveness,
-        owners: Owners,
+        successors: Successors,
         leases: RemoteLeases,
-        when_decided: Callable[[Callable[[], object], bytes], None],
         outlook: Outlook,
     ) -> None:
         self._info = info
@@ -74,9 +71,9 @@ class ClientRelay:
         self._peers = peers
         self._outlook = outlook
         self._liveness = liveness
-        self._owners = owners
+        self._owners = successors.owners
         self._leases = leases
-        self._when_decided = when_decided
+        self._when_decided = successors.when_decided
         self.on_prefetched: Event[[bytes, Client, ObjectsPrefetched]] = Event()
         self.output_queries = PeerQueries(reactor, always_answered=False)
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
@@ -215,7 +212,7 @@ class ClientRelay:
             for client in clients:
                 client.link.send(OwnersDecided(peer.node_id, why, endpoints))
 
-        self._when_decided(on_decided, b"")
+        self._when_decided(on_decided)
 
     def on_suspects_changed(self) -> None:
         for client in self._clients.by_id.values():

@@ -87,7 +87,7 @@ class NodeDrain:
         control: NodeControl,
         clients: Clients,
         demand: ClusterDemand,
-        parts: Sequence[Drainable],
+        parts: list[Drainable],
     ) -> None:
         self._reactor = reactor
         self._services = services
@@ -95,7 +95,7 @@ class NodeDrain:
         self._control = control
         self._clients = clients
         self._demand = demand
-        self._parts = parts
+        self.parts = parts
         self.on_started: Event[[]] = Event()
         self.progress = DrainProgress()
         self._planner: d.Drain | None = None
@@ -155,7 +155,7 @@ class NodeDrain:
         jobs = [client.job_id for client in self._clients.by_id.values() if client.driver]
         here = d.NodeContents(drivers=len(jobs) if with_drivers else 0)
         ending_jobs = set(() if with_drivers else jobs)
-        for part in self._parts:
+        for part in self.parts:
             here = part.remaining(here, ending_jobs)
         return here
 
@@ -173,7 +173,7 @@ class NodeDrain:
         here = self._contents(self._wait_for_drivers)
         before = progress.left, progress.staying
         effects = planner.plan(here, self._demand.view.staying(), self._reactor.now_ms())
-        for part in self._parts:
+        for part in self.parts:
             part.evict(effects, here, progress)
         for effect in effects:
             if isinstance(effect, d.Finish):

@@ -20,9 +20,9 @@ from ftray.base.wire.messages import ObjectsMovedAck
 from ftray.base.wire.node_messages import TakeObjects
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.base.wire.store_messages import RemoteLocation
-from ftray.features.succession.logic.owners import Owners
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
+from ftray.raylet.base.successors import Owners
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.drain.draining import DrainProgress
 from ftray.raylet.objects.pull_manager import PullManager

@@ -12,9 +12,9 @@ from functools import partial
 from ftray.base.ids import group_among, short, short_object
 from ftray.base.wire.messages import ExitWorker, WorkerKillNotice
 from ftray.base.wire.reactor import Reactor
-from ftray.features.succession.logic.owners import Owners
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.successors import Owners
 from ftray.raylet.drain.draining import DrainProgress
 from ftray.raylet.leasing.actors import Actors, HostedActor
 from ftray.raylet.leasing.leases import Leases

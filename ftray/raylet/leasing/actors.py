@@ -12,8 +12,9 @@ waits for the arguments and exits; only then are the resources requested again.
 
 Rules: requests are keyed by actor and incarnation, so GCS retries are harmless. A request about an earlier incarnation
 gets `ActorDied`. Resources are freed as soon as the worker is gone. The report waits up to `CAUSE_WAIT_MS` for the exit
-status, longer if no restart is waiting. An actor's worker is never reused. `start_failures.py` reports a durable
-actor that could not start.
+status, longer if no restart is waiting. An actor's worker is never reused. A durable actor that does not start while a
+saved state may exist is reported as a failed load, so that the state is never given up for that. The record of its
+replicas decides this, since a worker that has crashed cannot.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from ftray.base.ids import group_among, short
 from ftray.base.wire.durable_calls import ROLLBACK_FAILED
 from ftray.base.wire.messages import ActorCreation, ActorReady, CreateActor, ExitWorker, StartActor, StopActor
 from ftray.base.wire.reactor import Reactor
-from ftray.features.durable.node.start_failures import StartFailures
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
+from ftray.gcs.history.events import clip
+from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorLoadFailed, ActorMoved, ActorUnplaced, DeathCauseRecord
+from ftray.gcs.state.failures import CAUSE_CHARS_MAX
 from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.gcs.state.tables import Result
 from ftray.raylet.base.clients import Client, Clients, KillCause
@@ -120,6 +122,7 @@ class Actors:
         environments: Environments,
         setups: WorkerSetups,
         leases: Leases,
+        read_has_state: Callable[[bytes, Callable[[bool], None]], None],
     ) -> None:
         self._reactor = reactor
         self._status = status
@@ -130,7 +133,7 @@ class Actors:
         self._environments = environments
         self._setups = setups
         self._leases = leases
-        self._start_failures = StartFailures(gcs)
+        self._read_has_state = read_has_state
         self.hosted: dict[tuple[bytes, int], HostedActor] = {}
         self._incarnations: dict[bytes, dict[int, HostedActor]] = {}
         """The hosted actors, by actor id and incarnation."""
@@ -427,8 +430,7 @@ class Actors:
             if actor.stage is not Stage.ALIVE:
                 self._report_not_started(actor, cause, may_restart=not exited)
             elif actor.durable and client.exit_reason and client.exit_reason.startswith(ROLLBACK_FAILED):
-                death = ActorDied(*actor.token, msgspec.structs.replace(cause, reason=client.exit_reason))
-                self._start_failures.report_failed_load(death, partial(self._on_reported, actor))
+                self._report_failed_load(actor, msgspec.structs.replace(cause, reason=client.exit_reason))
             else:
                 self._report_died(*actor.token, cause, may_restart=not exited)
 
@@ -489,10 +491,20 @@ class Actors:
 
         self._gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), on_result)
 
+    def _report_failed_load(self, actor: HostedActor, cause: DeathCauseRecord) -> None:
+        cause = msgspec.structs.replace(cause, reason=clip(cause.reason, CAUSE_CHARS_MAX))  # with a traceback's end
+        self._gcs.command(ActorLoadFailed(*actor.token, cause), lambda result: self._on_reported(actor))
+
     def _report_not_started(self, actor: HostedActor, cause: DeathCauseRecord, may_restart: bool) -> None:
+        def on_known(has_state: bool) -> None:
+            if has_state:
+                self._report_failed_load(actor, cause)
+            else:
+                self._gcs.command(ActorDied(*actor.token, cause, may_restart), lambda result: self._on_reported(actor))
+
         if actor.durable and not actor.stopping:
             self._ending[actor.token] = None
-            self._start_failures.report(ActorDied(*actor.token, cause, may_restart), partial(self._on_reported, actor))
+            self._read_has_state(actor.actor_id, on_known)
         else:
             self._report_died(*actor.token, cause, may_restart)
 

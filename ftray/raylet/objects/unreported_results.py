@@ -6,34 +6,25 @@ that none of its locations names. Until then they only take space, since no read
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 
-from ftray.features.succession.logic.node import NodeSuccession
 from ftray.raylet.base.clients import Client
+from ftray.raylet.base.successors import Successors
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 
 
 class UnreportedResults:
-    """`when_decided(then, node_id)` delays a call until the successors of dead nodes' owners are known."""
-
     def __init__(
-        self,
-        node_id: bytes,
-        peers: PeerNodes,
-        store: StoreService,
-        copies: RemoteCopies,
-        succession: NodeSuccession,
-        when_decided: Callable[[Callable[[], object], bytes], None],
+        self, node_id: bytes, peers: PeerNodes, store: StoreService, copies: RemoteCopies, successors: Successors
     ) -> None:
         self._node_id = node_id
         self._peers = peers
         self._store = store
         self._copies = copies
-        self._succession = succession
-        self._when_decided = when_decided
+        self._successors = successors
 
     # --- attempts that end without a reply ---------------------------------------------------------------------------
 
@@ -48,16 +39,15 @@ class UnreportedResults:
     def on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         """The owner may have died before the transfer, or its node before this one joined."""
         if (home := self._store.home_of(owner)) in self._peers.dead:
-            self._when_decided(partial(self.free_if_ownerless, object_id), home)
+            self._successors.when_decided(partial(self.free_if_ownerless, object_id), home)
         else:
             self.free_if_ownerless(object_id)
 
     def free_if_ownerless(self, object_id: bytes) -> None:
         """The store learns of a successor only once that is ready."""
         store = self._store
-        succession = self._succession
-        if succession.undecided:
-            self._when_decided(partial(self.free_if_ownerless, object_id), b"")
+        if self._successors.undecided:
+            self._successors.when_decided(partial(self.free_if_ownerless, object_id))
         elif (owner := store.dead_owner_of(object_id, self._peers.dead)) is not None:
-            if not succession.owners.has_moved(owner, store.home_of(owner)):
+            if not self._successors.owners.has_moved(owner, store.home_of(owner)):
                 store.owner_gone(owner)

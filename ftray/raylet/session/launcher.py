@@ -78,7 +78,7 @@ class NodeProcess:
         self._errors = _memory_file()
         try:
             self.process = subprocess.Popen(
-                python_command("ftray.raylet.main"),
+                python_command("ftray.operations.node.main"),
                 env=_node_variables(token),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -1,8 +1,8 @@
 """A node's start specification: parsing, validation and defaults.
 
 Role: defaults come from this process's machine limits (`machine.py`). The specification is one line of JSON on the
-standard input of `python -m ftray.raylet.main`. `NodeSpec` lists its fields; docs/internals/processes.md describes the
-node process.
+standard input of `python -m ftray.operations.node.main`. `NodeSpec` lists its fields; docs/internals/processes.md
+describes the node process.
 
 Rejected: command-line arguments (`ps` would show the token to all users).
 """

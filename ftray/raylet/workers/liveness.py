@@ -10,11 +10,11 @@ from msgspec.structs import asdict
 
 from ftray.base.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
 from ftray.base.wire.reactor import Reactor
-from ftray.features.succession.logic.owners import Owners
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.base.successors import Owners
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death
 from ftray.raylet.workers.processes import Processes
 

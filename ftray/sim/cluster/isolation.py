@@ -31,7 +31,7 @@ CPU_LIMIT_S = 30.0
 RESULT_FD = 3
 _PACKAGES = (
     "base.wire", "gcs", "store", "owner", "raylet", "worker", "api", "driver", "features.durable",
-    "features.succession",
+    "features.succession", "operations.node",
 )  # fmt: skip
 _MODULES = ("ftray.util.placement_group", "ftray.util.scheduling_strategies", "concurrent.futures", "xxhash")
 _NEED_OPTIONAL_LIBRARIES = (

@@ -1,6 +1,7 @@
 """The machines of a simulated cluster, each running the production node process.
 
-Role: shell. It starts nodes as `raylet/main.py` does, and restarts one that fails to join, as an init system would.
+Role: shell. It starts nodes as `operations/node/main.py` does, and restarts one that fails to join, as an init system
+would.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from ftray.base.config import config_from
 from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
+from ftray.operations.node.features import NodeFeatures
 from ftray.owner.shell import core as core_module
 from ftray.owner.shell.core import Core
 from ftray.raylet.node import Node
@@ -54,6 +56,11 @@ class SimStorage:
 
     def close_session(self) -> None:
         pass
+
+
+def features_of(node: Node) -> NodeFeatures:
+    assert isinstance(node.features, NodeFeatures)
+    return node.features
 
 
 class Host:
@@ -107,7 +114,7 @@ class Host:
         process = self.process
         code = 1
         try:
-            node = Node(self.spec, {}, SimStorage(machine))
+            node = Node(self.spec, {}, NodeFeatures(), SimStorage(machine))
         except (FtrayError, OSError) as error:
             on_failed(error)
         else:

@@ -21,7 +21,7 @@ from ftray.base import system
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import Change, KvRecord
 from ftray.raylet.node import Node
-from ftray.sim.cluster.nodes import Host
+from ftray.sim.cluster.nodes import Host, features_of
 from property_tests.searches.cluster.runner import World
 from property_tests.searches.search import SAFETY
 
@@ -88,8 +88,9 @@ class SimCloud:
                 self._attach(head.node)
 
     def _attach(self, node: Node) -> None:
-        assert node.autoscaler is not None and node.hosting is not None
-        node.autoscaler.create_provider = lambda spec, access: self
+        autoscaler = features_of(node).autoscaler
+        assert autoscaler is not None and node.hosting is not None
+        autoscaler.create_provider = lambda spec, access: self
         node.hosting.replica.on_change(self._on_changes)
 
     def _on_changes(self, changes: Sequence[Change]) -> None:

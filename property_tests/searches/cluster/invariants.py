@@ -15,12 +15,13 @@ from ftray.features.succession.logic.record_format import FUNCTION
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
+from ftray.operations.node.features import NodeFeatures
 from ftray.owner.references.types import REGISTERED
 from ftray.owner.shell.core import Core
 from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
-from ftray.sim.cluster.nodes import SimCluster
+from ftray.sim.cluster.nodes import SimCluster, features_of
 from ftray.sim.kernel.processes import Machine, Process
 from property_tests.validators.durable_calls import check_calls
 from property_tests.validators.object_store import check_table
@@ -187,7 +188,7 @@ def leaks(cluster: SimCluster) -> Iterator[str]:
         if node is None:
             yield f"no node on {host.name}, which has not joined again"
             continue
-        for what in _kept_by(node.raylet, left_groups):
+        for what in _kept_by(node.raylet, features_of(node), left_groups):
             yield f"{what} on {host.machine.name}"
         if files := [path for path in host.machine.files if path.startswith(f"{node.session_dir}/spill/")]:
             yield f"spill files ({', '.join(files[:3])}) on {host.machine.name}"
@@ -221,7 +222,7 @@ def _groups_of_dead_actors(state: GcsState) -> set[bytes]:
     return {x.group_id for x in groups if x.state is not GroupState.REMOVED and creator_of_group(x.group_id) in last}
 
 
-def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
+def _kept_by(raylet: Raylet, features: NodeFeatures, left_groups: set[bytes]) -> Iterator[str]:
     scheduler = raylet.leases.scheduler
     bundles = raylet.groups.bundles.rows()
     leases = list(scheduler.leases())
@@ -235,11 +236,11 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
     if wanted := [row for row in scheduler.demands() if row.want]:
         yield f"demand for leases ({wanted[0]})"
-    if (state_bytes := raylet.state_replica.room.used_bytes) or raylet.state_replica.copies:
-        yield f"copies of actor state ({len(raylet.state_replica.copies)}, {state_bytes} bytes)"
+    if (replica := features.state_replica) is not None and (replica.room.used_bytes or replica.copies):
+        yield f"copies of actor state ({len(replica.copies)}, {replica.room.used_bytes} bytes)"
     if copy_sets := raylet.replicas.count:
         yield f"sets of copies ({copy_sets})"
-    succession = raylet.succession.logic
+    succession = features.succession.logic
     owners = [x for table in (succession.records.own, *succession.replica.by_node.values()) for x in table.values()]
     if records := sum(not key.startswith(FUNCTION) for each in owners for key in each.items):  # those are a cache
         yield f"records of escaped objects ({records})"

@@ -700,7 +700,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
     root = tmp_path_factory.mktemp("s")
     spec = {"head": True, "lifeline": True, "num_cpus": 2, "session_root": str(root), "port": 0}
     process = subprocess.Popen(
-        [sys.executable, "-m", "ftray.raylet.main"],
+        [sys.executable, "-m", "ftray.operations.node.main"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, start_new_session=True,
     )  # fmt: skip
     assert process.stdin is not None and process.stdout is not None

@@ -15,13 +15,13 @@ import ftray
 from ftray.api.cluster.admin_access import session_connection
 from ftray.api.entry import running_core
 from ftray.autoscaler.launches import Launches, Store
+from ftray.autoscaler.node_links import NodeLinks
 from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.sdk import request_resources
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import ActorUnschedulableError, FtrayError, TaskUnschedulableError
 from ftray.operations.admin import autoscaling
 from ftray.operations.admin.history import incidents, read_history
-from ftray.raylet.autoscaling.node_links import NodeLinks
 from ftray.util.executor import FtrayExecutor
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy

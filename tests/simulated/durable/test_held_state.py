@@ -80,7 +80,7 @@ def test_a_copy_that_was_replaced_is_never_loaded(cluster):
     for process in stale.machine.alive():
         process.freeze()
     counter.add()
-    assert stale not in counter.replicas() and stale.node.raylet.state_replica.copies
+    assert stale not in counter.replicas() and stale.node.features.state_replica.copies
     for host in counter.replicas():
         power_off(cluster, host)
     for process in stale.machine.alive():
@@ -100,7 +100,7 @@ def test_a_cut_off_actor_is_replaced_long_before_its_node_is_dead_and_is_fenced(
     assert time.monotonic() - began_s < 2.0 and counter.host() is not host
     wait_until(lambda: not worker.alive, 10.0, "the old incarnation exits")
     counter.add()
-    replica = host.node.raylet.state_replica
+    replica = host.node.features.state_replica
     wait_until(lambda: host in counter.replicas() or not replica.copies, 10.0, "its copy is dropped")
 
 
@@ -157,7 +157,7 @@ def test_a_full_replica_is_passed_over(cluster):
     counters = [Checked(cluster, ballast=200_000) for _ in range(3)]
     for counter in counters:
         counter.add()
-    assert all(0 < host.node.raylet.state_replica.room.size_bytes <= 500_000 for host in cluster.world.cluster.hosts)
+    assert all(0 < host.node.features.state_replica.room.size_bytes <= 500_000 for host in cluster.world.cluster.hosts)
 
 
 @pytest.mark.slow

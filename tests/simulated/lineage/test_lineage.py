@@ -268,10 +268,10 @@ def test_a_successor_reconstructs_what_its_predecessor_had_submitted(cluster, en
     refs = get(owner.submit.remote(Stage.remote()))
     if ending == "exit":
         finished(owner.leave.remote())
-        wait_until(home.node.raylet.succession.owners.serving, LIMIT_S, "the successor starts")
+        wait_until(home.node.features.succession.owners.serving, LIMIT_S, "the successor starts")
     else:
         del owner
-        wait_until(home.node.raylet.succession.owners.serving, LIMIT_S, "the successor starts")
+        wait_until(home.node.features.succession.owners.serving, LIMIT_S, "the successor starts")
         cluster.drain(home)
     replace(cluster, node, 2)
     assert [value[:1] for value in get(refs)] == [b"X", b"x"]
@@ -347,7 +347,7 @@ def test_a_successor_gets_no_worker_that_drops_its_predecessors_tasks(cluster):
     finished(make.remote(b"z"))  # leaves an idle worker
     time.sleep(1)
     finished(owner.leave.remote())
-    wait_until(home.node.raylet.succession.owners.serving, LIMIT_S, "the successor starts")
+    wait_until(home.node.features.succession.owners.serving, LIMIT_S, "the successor starts")
     assert get(ref)[:1] == b"x"
 
 

@@ -294,7 +294,7 @@ def test_a_successor_recomputes_a_protected_input_whose_stable_node_is_lost(clus
     pid, refs = get(build.remote())
     ready(refs)
     task_id = refs[0].binary()[:16]
-    records = home.node.raylet.succession.logic.records.own.values()
+    records = home.node.features.succession.logic.records.own.values()
     wait_until(lambda: is_pinning(records, task_id), what="the input's protection")
     (input_id,) = recorded_task(records, task_id).needs
     wait_until(lambda: not any(input_id in each.items for each in records), what="the input's release")
@@ -314,7 +314,7 @@ def test_a_successor_stops_at_an_input_that_was_protected_after_its_consumer_had
     hosts = [*add(cluster, 1), cluster.add_node(1, {"own": 1}, labels=dict(SPOT))]
     refs = get(build.remote())
     ready(refs)
-    (records,) = cluster.world.cluster.heads[0].node.raylet.succession.logic.replica.by_node.values()
+    (records,) = cluster.world.cluster.heads[0].node.features.succession.logic.replica.by_node.values()
     wait_until(lambda: is_pinning(records.values(), refs[0].binary()[:16]), what="the record of the pin")
     kill(cluster, hosts[1:])
     wait_for_successor(cluster)

@@ -70,7 +70,7 @@ def limit_memory(cluster):
     """Gives the head `ROOM` for state. Returns a growing list of what it uses."""
     head = head_of(cluster).node
     head.info.memory_bytes = 8 * ROOM
-    copies = head.raylet.state_replica.copies.values()
+    copies = head.features.state_replica.copies.values()
     return after_each(Copy, "stage", lambda: sum(each.used_bytes for each in copies))
 
 
@@ -117,7 +117,7 @@ def test_states_that_outgrow_the_head_leave_it_and_say_so(cluster, others, warni
 
 @simulated(nodes=0, driver_cpus=1, settings={"held_state_memory_bytes": ROOM // 10})
 def test_a_single_node_holds_the_state_of_its_own_actors(cluster):
-    assert head_of(cluster).node.raylet.state_replica.budget_bytes == ROOM // 10
+    assert head_of(cluster).node.features.state_replica.budget_bytes == ROOM // 10
     assert fill([Table.remote()], 30) == [1]
 
 
@@ -163,7 +163,7 @@ def test_a_head_keeps_the_files_that_it_has_no_memory_to_load(cluster):
     fill(tables, 40)
     restart_with_memory(cluster, 8 * ROOM)
     time.sleep(1.0)
-    assert 0 < head_of(cluster).node.raylet.state_replica.room.size_bytes <= ROOM
+    assert 0 < head_of(cluster).node.features.state_replica.room.size_bytes <= ROOM
     cycle_power(cluster, [head_of(cluster)])
     assert fill(tables, 1) == [2] * 3
     end(tables)
@@ -190,7 +190,7 @@ def test_records_that_outgrow_the_head_move_and_still_survive_their_node(cluster
     cluster.add_node(1)
     host = cluster.add_node(1, {"owner": 1})
     refs = ftray.get(put_many.remote(), timeout=LIMIT_S)
-    replica = head_of(cluster).node.raylet.succession.logic.replica
+    replica = head_of(cluster).node.features.succession.logic.replica
     wait_until(lambda: not replica.count_needed(), 10.0, "the head drops the records")
     assert "records of owners" in cluster.query(host, "node")["exposed"][0]
     cluster.kill_node(host)

@@ -134,7 +134,7 @@ def test_an_owners_objects_survive_a_record_replica_that_is_about_to_be_declared
 ):
     a = cluster.add_node(resources={"a": 9})
     (ref,) = ftray.get(ftray.remote(**A)(lambda: [ftray.put(bytes(1_000))]).remote())
-    records = a.node.raylet.succession.logic.records
+    records = a.node.features.succession.logic.records
     wait_until(lambda: records.is_protected, TIMEOUT_S, "the records have a replica")
     hosts = cluster.world.cluster
     (replica,) = (x for x in hosts.hosts if x.node.raylet.info.node_id == records.replica)
@@ -191,7 +191,7 @@ def test_a_successor_that_starts_after_its_holders_gave_up_on_it_ends(cluster):
     (fork_server,) = b.process.children.values()
     fork_server.freeze()
     cluster.begin_drain(a)
-    wait_until(b.node.raylet.succession.owners.pending, TIMEOUT_S, "a successor is requested")
+    wait_until(b.node.features.succession.owners.pending, TIMEOUT_S, "a successor is requested")
     cluster.kill_node(a)
     time.sleep(0.1)
     fork_server.thaw()

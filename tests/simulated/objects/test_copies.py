@@ -210,7 +210,7 @@ def test_a_successor_keeps_restoring_the_copies(cluster):
     cluster.drain(node)
     expect_copies(cluster, ref, 3)
     cluster.add_node()
-    owner_node = next(host for host in hosts(cluster) if host.node.raylet.succession.owners.serving())
+    owner_node = next(host for host in hosts(cluster) if host.node.features.succession.owners.serving())
     cluster.kill_node(
         next(host for host in copy_hosts(cluster, ref) if host in cluster.nodes and host is not owner_node)
     )

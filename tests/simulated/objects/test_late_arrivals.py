@@ -58,7 +58,7 @@ def test_a_result_that_arrives_while_its_owners_successor_starts_frees_nothing(c
     fork_server_of(head).freeze()
     cluster.begin_drain(node)
     owner.__ray_terminate__.remote()
-    succession = head.node.raylet.succession.logic
+    succession = head.node.features.succession.logic
     wait_until(succession.owners.pending, TIMEOUT_S, "the head starts a successor")
     cluster.kill_node(node)
     wait_until(lambda: head.node.raylet.peers.dead and not succession.undecided, TIMEOUT_S, "the death is settled")

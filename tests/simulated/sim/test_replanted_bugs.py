@@ -30,7 +30,7 @@ SIZE = 300_000
 
 
 def takeovers_of(host):
-    return host.node.raylet.succession.logic.takeovers
+    return host.node.features.succession.logic.takeovers
 
 
 @simulated(nodes=0)
@@ -61,7 +61,7 @@ def test_a_successor_that_is_requested_while_the_fork_server_is_down_starts(clus
     (ref,) = ftray.get(maker.put.remote(b"small"))
     cluster.process(*ftray.get(maker.where.remote())).parent.send_signal(signal.SIGKILL)
     ((_, raylet),) = owners.raylets(cluster)
-    wait_until(lambda: ref.wire().owner in raylet.succession.owners.serving(), 10.0, "a successor is ready")
+    wait_until(lambda: ref.wire().owner in raylet.successors.owners.serving(), 10.0, "a successor is ready")
     assert ftray.get(ref) == b"small"
 
 

@@ -36,11 +36,11 @@ def actor_on(host):
 
 def exit_and_wait_for_successor(owner, host):
     owner.__ray_terminate__.remote()
-    wait_until(host.node.raylet.succession.owners.serving, TIMEOUT_S, "the successor is ready")
+    wait_until(host.node.features.succession.owners.serving, TIMEOUT_S, "the successor is ready")
 
 
 def wait_until_successor_has_exited(host):
-    wait_until(lambda: not host.node.raylet.succession.owners.serving(), TIMEOUT_S, "the successor exits")
+    wait_until(lambda: not host.node.features.succession.owners.serving(), TIMEOUT_S, "the successor exits")
 
 
 @simulated(nodes=2)

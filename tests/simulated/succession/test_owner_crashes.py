@@ -214,7 +214,7 @@ def test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments(cluster
 
 def kill_with_stale_records(cluster, node, change):
     """The node dies soon after `change()`, whose records are still on their way to the replica."""
-    replicas = [raylet.succession.logic.replica for _, raylet in raylets(cluster)]
+    replicas = [raylet.successors.logic.replica for _, raylet in raylets(cluster)]
     for replica in replicas:
         replica.on_copy = lambda node_id, message: None
     change()

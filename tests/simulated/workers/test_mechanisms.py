@@ -377,7 +377,7 @@ def references_made_by_a_task(cluster, effects):
         return [ftray.put(7), square.remote(effects, 3)]
 
     refs = ftray.get(plan.remote())
-    return ftray.get(refs), bool(cluster.world.cluster.home.node.raylet.succession.logic.records.own)
+    return ftray.get(refs), bool(cluster.world.cluster.home.node.features.succession.logic.records.own)
 
 
 @turned_off_by("node_avoid_ms")

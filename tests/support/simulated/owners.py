@@ -77,7 +77,7 @@ def maker_on_new_node(cluster):
 
 
 def records_of(host):
-    return host.node.raylet.succession.logic.records
+    return host.node.features.succession.logic.records
 
 
 def crash(cluster, actor):
@@ -95,7 +95,7 @@ def successor_of(cluster, ref):
     owner = ref.wire().owner
 
     def found():
-        hosts = [(host, raylet) for host, raylet in raylets(cluster) if owner in raylet.succession.owners.serving()]
+        hosts = [(host, raylet) for host, raylet in raylets(cluster) if owner in raylet.successors.owners.serving()]
         assert len(hosts) <= 1
         return hosts and (hosts[0][0], hosts[0][1].clients.by_id[owner])
 
@@ -109,14 +109,14 @@ def wait_until_held(cluster, host, ref):
     records = records_of(host)
 
     def is_held():
-        return records.is_protected and any(x.succession.logic.replica.has(owner) for _, x in raylets(cluster))
+        return records.is_protected and any(x.successors.logic.replica.has(owner) for _, x in raylets(cluster))
 
     wait_until(is_held, TIMEOUT_S, "the records are held")
 
 
 def wait_until_nothing_is_left(cluster):
     def is_clean(raylet):
-        logic = raylet.succession.logic
+        logic = raylet.successors.logic
         records = [x for table in (logic.records.own, *logic.replica.by_node.values()) for x in table.values()]
         return not (logic.owners.serving() or list(raylet.store.primaries()) or any(x.objects for x in records))
 

@@ -346,7 +346,9 @@ def test_stored_values_are_versioned_and_machines_cannot_be_hidden():
 
 @pytest.mark.heavy
 def test_a_cluster_without_an_autoscaler_does_not_import_it():
-    modules = "sys, ftray.raylet.raylet, ftray.raylet.autoscaling.host, ftray.api.lifecycle, ftray.util.executor"
+    modules = (
+        "sys, ftray.raylet.raylet, ftray.operations.node.autoscaler_host, ftray.api.lifecycle, ftray.util.executor"
+    )
     subprocess.run(
         [sys.executable, "-c", f"import {modules}; assert 'ftray.autoscaler' not in sys.modules"], check=True
     )

@@ -10,7 +10,11 @@ from ftray.cli.stack import _show as show
 from ftray.operations.admin.user_frames import of_user, shown_threads
 
 LIB = "/usr/lib/python3.11"
-START = ["/site/ftray/worker/main.py:88 worker_main", "/site/ftray/raylet/main.py:1 main", "<string>:1 <module>"]
+START = [
+    "/site/ftray/worker/main.py:88 worker_main",
+    "/site/ftray/operations/node/main.py:1 main",
+    "<string>:1 <module>",
+]
 CALLED = ["/site/ftray/worker/execution/executor.py:352 execute", *START]
 IDLE = ["/site/ftray/base/wire/reactor.py:276 poll", *CALLED]
 THREAD = [f"{LIB}/threading.py:982 run", f"{LIB}/threading.py:1002 _bootstrap"]

@@ -21,7 +21,8 @@ CHECKED = (
     "owner/shell/**/*.py", "worker/**/*.py", "raylet/**/*.py", "api/**/*.py", "driver/*.py", "base/wire/**/*.py",
     "base/serialization/*.py", "base/atomic_files.py", "store/spill_io.py", "features/checkpoints/**/*.py",
     "features/durable/actor/*.py", "features/durable/caller/*.py", "features/durable/node/*.py",
-    "features/durable/pickling/actor_state.py", "features/succession/**/*.py",
+    "features/durable/pickling/actor_state.py", "features/succession/**/*.py", "operations/node/*.py",
+    "autoscaler/service.py", "autoscaler/node_links.py", "autoscaler/provider_calls.py",
 )  # fmt: skip
 SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
@@ -122,7 +123,7 @@ ALLOWED = {
     "api/display/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "raylet/session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
-    "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
+    "operations/node/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "base/wire/termination.py": {"os.ftruncate"},  # if it owns the interpreter
     "base/wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class

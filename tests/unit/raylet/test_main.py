@@ -7,7 +7,7 @@ import resource
 import pytest
 
 from ftray.exceptions import FtrayError
-from ftray.raylet.main import set_descriptor_limit
+from ftray.operations.node.main import set_descriptor_limit
 
 MANY = 1 << 30
 """What containers may have."""

@@ -120,6 +120,6 @@ def test_a_link_is_refused_unless_each_node_knows_the_others_incarnation(
     peers = MagicMock(inbound={}, dead={}, incarnation=3)
     store = MagicMock(owner_nodes=set)
     peers.alive = {OTHER: MagicMock(incarnation=5)}
-    server = PeerServer(reactor, own, MagicMock(), peers, MagicMock(), store, MagicMock(), MagicMock())
+    server = PeerServer(reactor, own, MagicMock(), peers, MagicMock(), store, MagicMock())
     server.on_message(link, n.NodeHello(OTHER, {}, own, to_incarnation=expected, incarnation=sender), b"")
     assert (OTHER in peers.inbound, reactor.drop.called) == (accepted, not accepted)

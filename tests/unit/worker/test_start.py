@@ -26,7 +26,7 @@ WITH_TRIO = {"shutil", "ssl", "trio", "urllib.parse"}
         ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | WITH_TRIO | LATER),
         ("the program", ", ".join((*PRELOADED, "ftray.driver.joining")), SLOW | WITH_TRIO),
         ("a worker", "ftray.worker.main", SLOW),
-        ("the node, until it forks the fork server", "ftray.raylet.main, ftray.raylet.node", SLOW),
+        ("the node, until it forks the fork server", "ftray.operations.node.main, ftray.raylet.node", SLOW),
     ],
 )
 def test_no_slow_module_is_imported(process: str, modules: str, absent: set[str]) -> None:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ftray.base.backoff import Backoff
-from ftray.base.wire.reactor import Reactor, Timer
+from ftray.base.wire.reactor import Timer
 from ftray.base.wire.state_replica_messages import ReplicaCandidates
-from ftray.features.durable.node.replica import StateReplica
+from ftray.features.durable.node.replica import HeadDirectory, StateReplica
 from ftray.features.durable.replication.copies import SUPERSEDED, is_obsolete, lacks_nodes
 from ftray.features.durable.replication.directory import Directory
 from ftray.features.durable.replication.room import SMALL_BYTES
@@ -27,12 +27,12 @@ from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.replica_records import ReplicaSet
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
 from ftray.raylet.base.events import Debounced
-from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.scheduling import draining as d
 
 if TYPE_CHECKING:
     from ftray.features.durable.replication.repair import Repair
+    from ftray.raylet.raylet import Raylet
 
 CANDIDATES_MAX = 16
 REVIEW_MS = Backoff(50.0, 30_000.0)
@@ -41,6 +41,23 @@ REPAIR_AFTER_MS = 300.0
 """An actor usually restarts sooner, and then needs no repair."""
 REPAIR_PAUSE_MS = 10_000.0
 """The pause between repairs that have not helped, unless the nodes change."""
+
+
+def attach_state_replica(raylet: Raylet, directory: HeadDirectory | None) -> StateReplica:
+    """Makes a raylet keep copies of durable actors' state. Raises OSError if the `directory` cannot be listed."""
+    peers = raylet.peers
+    candidates = partial(replica_candidates, raylet.info.node_id, peers, raylet.demand.view.stays, raylet.gcs)
+    replica = StateReplica(raylet.reactor, raylet.services, raylet.info, raylet.status, candidates, directory)
+    maintenance = CopyMaintenance(raylet, replica)
+    replica.on_added.subscribe(maintenance.on_added)
+    replica.on_unused.subscribe(maintenance.on_unused)
+    peers.on_record.subscribe(maintenance.on_nodes_changed)
+    peers.on_suspects_changed.subscribe(maintenance.on_nodes_changed)
+    raylet.on_heads_changed.subscribe(replica.announce_candidates)
+    raylet.drain.on_started.subscribe(replica.greet_all, maintenance.on_nodes_changed)
+    raylet.drain.parts.append(maintenance)
+    raylet.exposures.insert(0, maintenance.count_exposed)
+    return replica
 
 
 def replica_candidates(
@@ -73,31 +90,26 @@ class _CopyStatus(msgspec.Struct, eq=False):
 
 
 class CopyMaintenance:
-    """Drops or repairs the copies that no worker is writing. `stays(node_id)` says whether another live node may keep
-    copies."""
+    """Drops or repairs the copies that no worker is writing."""
 
-    def __init__(
-        self,
-        reactor: Reactor,
-        info: NodeInfo,
-        status: NodeStatus,
-        gcs: GcsClient,
-        peers: PeerNodes,
-        replica: StateReplica,
-        stays: Callable[[bytes], bool],
-    ) -> None:
-        self._reactor = reactor
-        self._info = info
-        self._node_status = status
-        self._gcs = gcs
-        self._peers = peers
+    def __init__(self, raylet: Raylet, replica: StateReplica) -> None:
+        self._reactor = raylet.reactor
+        self._info = raylet.info
+        self._node_status = raylet.status
+        self._gcs = raylet.gcs
+        self._peers = raylet.peers
         self._replica = replica
-        self._stays = stays
+        self._stays = raylet.demand.view.stays
         self._statuses: dict[bytes, _CopyStatus] = {}
         self._postponed: dict[bytes, None] = {}
         """The actors whose repairs wait for memory."""
-        self._watch = gcs.watch((Table.ACTORS,), (), self._on_actor)
-        self._react_soon = Debounced(reactor, self._react_to_nodes).schedule
+        self._watch = raylet.gcs.watch((Table.ACTORS,), (), self._on_actor)
+        self._react_soon = Debounced(raylet.reactor, self._react_to_nodes).schedule
+
+    def count_exposed(self, cause: str) -> tuple[int, str, str]:
+        is_exposed = bool(cause) and self._peers.domains.is_exposed((self._info.node_id,))
+        states = [why or cause for why in self._replica.exposure() if why or is_exposed]
+        return len(states), "states of durable actors", states[0] if states else ""
 
     # --- events ------------------------------------------------------------------------------------------------------
 
@@ -232,10 +244,6 @@ class CopyMaintenance:
         self._replica.drop(actor_id)
 
     # --- draining ----------------------------------------------------------------------------------------------------
-
-    def on_drain_started(self) -> None:
-        self._replica.greet_all()
-        self.on_nodes_changed()
 
     def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         def is_needed(actor_id: bytes, actor: ActorRecord | None) -> bool:

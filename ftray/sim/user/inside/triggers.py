@@ -29,7 +29,7 @@ from ftray.chaos.verdicts.diagnosis import Callee, Hit
 from ftray.exceptions import ActorDiedError, WorkerCrashedError
 from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.cluster.injector import Injector
-from ftray.sim.cluster.nodes import Host, SimCluster
+from ftray.sim.cluster.nodes import Host, SimCluster, features_of
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import sleep
 from ftray.sim.user.inside.calls import Call, Calls
@@ -213,8 +213,8 @@ class FaultTriggers:
 
     def _held_state(self, hosts: Iterable[Host]) -> set[bytes]:
         """The durable actors of whose state these nodes have a copy."""
-        nodes = [node for host in hosts if (node := host.running) is not None]
-        return {key for node in nodes for key, copy in node.raylet.state_replica.copies.items() if copy.parts}
+        replicas = [features_of(node).state_replica for host in hosts if (node := host.running) is not None]
+        return {key for replica in filter(None, replicas) for key, copy in replica.copies.items() if copy.parts}
 
     def _has_last_copy(self, process: Process) -> bool:
         """Whether a worker may have the only record of something, because a lost node had the other."""

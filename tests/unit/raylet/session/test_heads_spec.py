@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ftray.exceptions import FtrayError
-from ftray.raylet.main import read_spec
+from ftray.operations.node.main import read_spec
 from ftray.raylet.session.spec import NodeSpec, SpecError, parse_spec
 
 A = "tcp:127.0.0.1:1"

@@ -23,9 +23,9 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 
 if TYPE_CHECKING:
+    from ftray.autoscaler.provider_calls import CreateProvider
+    from ftray.autoscaler.service import AutoscalerService
     from ftray.base.wire.node_queries import GetAutoscalerStatus
-    from ftray.raylet.autoscaling.provider_calls import CreateProvider
-    from ftray.raylet.autoscaling.service import AutoscalerService
 
 log = logging.getLogger("ftray.autoscaler")
 
@@ -93,7 +93,7 @@ class AutoscalerHost(FailsAlone, GcsObserver):
 
     def _start(self) -> None:
         if self._service is None and self._leader is not None and SPEC in self._server.replica.state.store.kv:
-            from ftray.raylet.autoscaling.service import AutoscalerService
+            from ftray.autoscaler.service import AutoscalerService
 
             self._service = AutoscalerService(
                 self._server,

@@ -1,4 +1,4 @@
-"""The node process: `python -m ftray.raylet.main`, started by `init`, the command line and test clusters.
+"""The node process: `python -m ftray.operations.node.main`, started by `init`, the command line and test clusters.
 
 Role: shell. Reads a JSON specification from stdin (`spec.py`) and builds the node. Writes one JSON line to stdout once
 it has joined its cluster, or failed to. Then serves until a signal, a CLI request or the end of stdin.
@@ -95,6 +95,7 @@ def run() -> int:
     gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
     from ftray.base.wire.exit_limit import CUT_OFF_CODE
     from ftray.base.wire.tls_setting import TLS_DIR_VARIABLE
+    from ftray.operations.node.features import NodeFeatures
     from ftray.raylet.node import Node
     from ftray.raylet.session.own_address import is_loopback
     from ftray.raylet.session.spec import checked_tls_dir, parse_spec, run_hooks
@@ -112,7 +113,7 @@ def run() -> int:
             os.environ.pop(TLS_DIR_VARIABLE, None)
         if not spec.of_driver and not (spec.host and is_loopback(spec.host)):
             import ftray.base.wire.tls_socket  # noqa: F401  Otherwise each worker would import it for its first link.
-        node = Node(spec, os.environ)
+        node = Node(spec, os.environ, NodeFeatures())
     except (FtrayError, OSError) as error:
         reply_failure(error)
         return 1

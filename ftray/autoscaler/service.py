@@ -23,7 +23,9 @@ import msgspec
 
 from ftray.autoscaler import launches as effects
 from ftray.autoscaler import records
+from ftray.autoscaler.node_links import NodeLinks
 from ftray.autoscaler.provider import ClusterAccess, Machine, ProviderError
+from ftray.autoscaler.provider_calls import CreateProvider, ProviderCalls
 from ftray.autoscaler.providers import create_provider
 from ftray.autoscaler.records import LaunchRecord, Origin, ResourceRequest, StoredSpec
 from ftray.autoscaler.scaler import Scaler, launch_of, launchable
@@ -40,8 +42,6 @@ from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, NodeRecord, Result, Table, kv_key
-from ftray.raylet.autoscaling.node_links import NodeLinks
-from ftray.raylet.autoscaling.provider_calls import CreateProvider, ProviderCalls
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeInfo

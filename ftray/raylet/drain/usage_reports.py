@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from ftray.base.wire.reactor import Link, Reactor
 from ftray.base.wire.usage import Launchable, NodeUsage
-from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.drain.resting_actors import RestingActors
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
