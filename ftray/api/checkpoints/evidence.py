@@ -29,12 +29,12 @@ from ftray.features.checkpoints.evidence import HOOK, Evidence, Surroundings, di
 from ftray.features.checkpoints.fingerprint import Fingerprinter, SessionBoundError, UnstableError, combine
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.reach import Reach
+from ftray.features.checkpoints.reporter import Fact, Reporter, Source
 from ftray.features.checkpoints.requests import Address
 from ftray.features.checkpoints.session import checkpoints_of
 from ftray.features.checkpoints.sources import Modules
 from ftray.features.checkpoints.tally import changed
 from ftray.features.checkpoints.watching import ACTOR
-from ftray.features.checkpoints.witness import Fact, Source, Witness
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
 from ftray.owner.shell.core import Core, get_core
@@ -90,18 +90,18 @@ def code_hasher(core: Core) -> Fingerprinter:
 # --- sources ----------------------------------------------------------------------------------------------------------
 
 
-def witness_of(core: Core) -> Witness | None:
+def reporter_of(core: Core) -> Reporter | None:
     """None in the simulator, whose processes share their modules."""
     checkpoints = checkpoints_of(core)
-    if checkpoints.witness is None and system.owns_interpreter:
-        checkpoints.witness = Witness(core.runtime, checkpoints.requests, _fact_about)
-    return checkpoints.witness
+    if checkpoints.reporter is None and system.owns_interpreter:
+        checkpoints.reporter = Reporter(core.runtime, checkpoints.requests, _fact_about)
+    return checkpoints.reporter
 
 
 def caller_of(core: Core) -> Source | None:
     """The source that is running here, if anything may depend on what it calls."""
-    witness = checkpoints_of(core).witness
-    return None if witness is None else witness.running
+    reporter = checkpoints_of(core).reporter
+    return None if reporter is None else reporter.running
 
 
 def site_of(core: Core, options: Mapping[str, Any], default_cpus: float) -> Site:
@@ -142,8 +142,8 @@ def source_of(label: bytes, site: Site, driver: Address) -> Source:
 @stable_name
 def examine(reports: list[bytes]) -> list[str]:
     """For each report, why it does not hold in this process. Runs as a task."""
-    witness = witness_of(get_core())
-    here = witness.surroundings(present=True) if witness else Surroundings(os.environ, {}, "", _fact_about)
+    reporter = reporter_of(get_core())
+    here = reporter.surroundings(present=True) if reporter else Surroundings(os.environ, {}, "", _fact_about)
     importlib.invalidate_caches()
     answers = []
     for report in reports:
@@ -213,21 +213,21 @@ def describe_actor(core: Core, actor_id: bytes, source: bytes, kind: type, argum
 def on_actor_found(core: Core, name: str, namespace: str, actor_id: bytes) -> None:
     """`get_actor` has succeeded. Nothing in the caller's code says what the actor's is."""
     checkpoints = checkpoints_of(core)
-    witness = checkpoints.witness
+    reporter = checkpoints.reporter
     caller = caller_of(core)
-    if witness is None:
+    if reporter is None:
         return
-    if actor_id not in witness.descriptions:
-        witness.descriptions[actor_id] = _description(core, actor_id)
-    source, digest = witness.descriptions[actor_id]
+    if actor_id not in reporter.descriptions:
+        reporter.descriptions[actor_id] = _description(core, actor_id)
+    source, digest = reporter.descriptions[actor_id]
     if caller is not None:
         checkpoints.tell_call(caller, source)
     subject = ACTOR, "" if namespace == core.runtime.namespace else namespace, name
     fact = f"the actor {name!r}", digest
-    if witness.facts.setdefault(subject, fact) != fact:  # It has been replaced, and the results are of both.
-        witness.facts[subject] = fact[0], b"replaced"
-        witness.watcher.changes += 1
-    witness.watcher.note(subject)
+    if reporter.facts.setdefault(subject, fact) != fact:  # It has been replaced, and the results are of both.
+        reporter.facts[subject] = fact[0], b"replaced"
+        reporter.watcher.changes += 1
+    reporter.watcher.note(subject)
 
 
 def _description(core: Core, actor_id: bytes) -> tuple[bytes, bytes]:

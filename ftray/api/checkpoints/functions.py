@@ -24,10 +24,10 @@ from ftray.api.checkpoints.evidence import (
     caller_of,
     examine,
     probe,
+    reporter_of,
     site_of,
     source_of,
     substitute,
-    witness_of,
 )
 from ftray.api.checkpoints.footprints import checks_for, examine_files, on_actor_call
 from ftray.api.checkpoints.function_keys import Code, first_hasher, hash_arguments
@@ -47,6 +47,7 @@ from ftray.features.checkpoints.formats import Large
 from ftray.features.checkpoints.identities import Identity
 from ftray.features.checkpoints.keys import NO_SCOPE, Scope, name_in, placeholders, sketch, ticket_of
 from ftray.features.checkpoints.locations import is_url, open_storage
+from ftray.features.checkpoints.reporter import Reporter, Source
 from ftray.features.checkpoints.requests import Address, Job
 from ftray.features.checkpoints.session import Checkpoints, checkpoints_of, untimed
 from ftray.features.checkpoints.store import CheckpointStore
@@ -54,7 +55,6 @@ from ftray.features.checkpoints.stubs import Stub
 from ftray.features.checkpoints.tally import decode_profile
 from ftray.features.checkpoints.versions import VersionedFingerprinter
 from ftray.features.checkpoints.watching import Note
-from ftray.features.checkpoints.witness import Source, Witness
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
 from ftray.owner.shell.core import Core, core_or_none, get_core
@@ -411,12 +411,12 @@ class Runner:
     results to their files."""
 
     _makes_spares = False
-    """The default serves pickles that earlier releases have stored."""
+    """Whether large results get store copies. Stored pickles have this name, and the earliest lack it."""
 
     site = b""
     """The encoded site. It is empty if no call is traced, as in the pickles that earlier releases have stored."""
 
-    _witness: Witness | None = None
+    _reporter: Reporter | None = None
     _source: Source | None = None
     _notes_before: set[Note]
 
@@ -425,8 +425,8 @@ class Runner:
         if not arguments and (core := core_or_none()) is not None:  # It is being unpickled, before its function.
             if core.worker_state is None or core.worker_state.creation is None:  # Actors' files are not watched.
                 checkpoints_of(core).tracer.watch_files()
-            runner._witness = witness = witness_of(core)
-            runner._notes_before = set() if witness is None else set(witness.watcher.pending)
+            runner._reporter = reporter = reporter_of(core)
+            runner._notes_before = set() if reporter is None else set(reporter.watcher.pending)
         return runner
 
     def __init__(self, function: Any, name: str, qualname: str, job: Job, count: int, source: Source | None) -> None:
@@ -441,19 +441,19 @@ class Runner:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         core = core_or_none()
-        witness = self._witness
-        if core is None or witness is None:
+        reporter = self._reporter
+        if core is None or reporter is None:
             return
-        witness.watcher.pending &= self._notes_before  # The roots of the function say more exactly what it has loaded.
+        reporter.watcher.pending &= self._notes_before  # The roots of the function say more exactly what it has loaded.
         if not state.get("_reports_as"):
             return
         name, site = state["_reports_as"]
         self._source = source = Source(name, site, self._job.driver)
         if self._count != ACTOR_COUNT:
-            witness.open(source, self._function, partial(substitute, None, first_release=True))
-        elif witness.running is None and core.worker_state is not None:
+            reporter.open(source, self._function, partial(substitute, None, first_release=True))
+        elif reporter.running is None and core.worker_state is not None:
             _joined(core, self._job)
-            witness.open_actor(source, self._function, partial(substitute, None, first_release=True))
+            reporter.open_actor(source, self._function, partial(substitute, None, first_release=True))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         core = get_core()
@@ -491,21 +491,21 @@ class Runner:
 
     def _enter(self, tracer: Tracer) -> tuple[Any, Source | None]:
         """Marks the function as running. Returns what ran before, since tasks are nested in local mode."""
-        witness = self._witness
-        outer = tracer.function, None if witness is None else witness.running
+        reporter = self._reporter
+        outer = tracer.function, None if reporter is None else reporter.running
         tracer.function = self._function
-        if witness is not None:
-            witness.running = self._source
+        if reporter is not None:
+            reporter.running = self._source
         return outer
 
     def _leave(self, tracer: Tracer, outer: tuple[Any, Source | None]) -> None:
         tracer.function = outer[0]
-        if (witness := self._witness) is not None:
-            witness.running = outer[1]
+        if (reporter := self._reporter) is not None:
+            reporter.running = outer[1]
             if self._source is None:
-                witness.forget_task()
+                reporter.forget_task()
             else:
-                witness.report(self._source)
+                reporter.report(self._source)
 
     @cached_property
     def _label(self) -> str:
@@ -513,12 +513,12 @@ class Runner:
         return f"{self.__qualname__} {id(self._function)}"
 
     def may_read_unseen(self) -> bool:
-        return self._witness is None or self._source is None or self._witness.may_read_unseen(self._source)
+        return self._reporter is None or self._source is None or self._reporter.may_read_unseen(self._source)
 
     def reaches(self, cache: Cache) -> bool:
-        if self._witness is None or self._source is None:
+        if self._reporter is None or self._source is None:
             return False
-        return self._witness.reaches(self._source, cache.names, cache.places)
+        return self._reporter.reaches(self._source, cache.names, cache.places)
 
     def _reporting(
         self, items: Generator[Any, None, Any], tracer: Tracer, trace: Trace | None
@@ -577,7 +577,7 @@ class Runner:
                 return values
         if self._makes_spares and core.execution is not None:
             for index, stub, each in stubs:
-                checkpoints.spares.write(*core.execution.runner.current(), index, stub, each)
+                checkpoints.store_copies.write(*core.execution.runner.current(), index, stub, each)
         return stored
 
     def _write(self, core: Core, checkpoints: Checkpoints, value: Serialized) -> Large | None:

@@ -36,8 +36,8 @@ def commit_basis(core: Core, function: str | None) -> bytes:
     source = caller_of(core)
     assert checkpoints.job is not None
     ask = partial(checkpoints.requests.ask, checkpoints.job.driver)
-    if source is not None and checkpoints.witness is not None:
-        checkpoints.witness.report(source)
+    if source is not None and checkpoints.reporter is not None:
+        checkpoints.reporter.report(source)
     news = EMPTY if trace is None else checkpoints.tracer.flush(trace)
     if function is None:
         return b""

@@ -269,17 +269,17 @@ class _Offer:
 def series_of(chunk: Chunk) -> Any:
     """A series on the buffers of a chunk, which it keeps alive."""
     structures = _Structures(chunk)
-    keeper = _keeper_of(structures)
-    if keeper is None:
+    holder = _holder_of(structures)
+    if holder is None:
         return loads(dumps(structures.series()))
     owned = _Owned(_Array.from_buffer_copy(structures.array))
-    owned.struct.release = keeper.struct.release
-    owned.struct.private_data = keeper.struct.private_data
-    keeper.struct.release = None
+    owned.struct.release = holder.struct.release
+    owned.struct.private_data = holder.struct.private_data
+    holder.struct.release = None
     return polars.Series(_Offer(structures.schema, owned.struct))
 
 
-def _keeper_of(kept: object) -> _Owned | None:
+def _holder_of(kept: object) -> _Owned | None:
     """An array exported by Polars, until whose release `kept` lives."""
     try:
         import numpy

@@ -34,8 +34,8 @@ from ftray.features.checkpoints.identities import HashRemotely, Identities, Iden
 from ftray.features.checkpoints.keys import Scope, ticket_of, ticket_offset, with_ticket
 from ftray.features.checkpoints.requests import Address, Job, Requests
 from ftray.features.checkpoints.runs import TAG_BYTES, result_tags
-from ftray.features.checkpoints.spares import Spares
 from ftray.features.checkpoints.store import CheckpointStore
+from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import LOADER_NAME
 from ftray.features.checkpoints.tally import NO_KEY, NOT_STORED, REUSED, profile_key
 from ftray.features.checkpoints.verdicts import Verdicts
@@ -134,7 +134,7 @@ class CheckpointedCalls:
         tasks: TaskManager,
         submitter: TaskSubmitter,
         handoff: Handoff,
-        spares: Spares,
+        store_copies: StoreCopies,
         first_identities: Identities,
         bookkeeper: Bookkeeper | None,
         on_large_result: Callable[[Call, list[bytes], bool], None],
@@ -148,7 +148,7 @@ class CheckpointedCalls:
         self._tasks = tasks
         self._submitter = submitter
         self._handoff = handoff
-        self._spares = spares
+        self._store_copies = store_copies
         self._first_identities = first_identities
         self._bookkeeper = bookkeeper
         self._on_large_result = on_large_result
@@ -365,7 +365,7 @@ class CheckpointedCalls:
                 self._identities.known[object_id] = identity
                 self.code_tags[object_id] = record.code_tags
                 if isinstance(value, Large):
-                    payload = self._spares.named_in(object_id, payload)
+                    payload = self._store_copies.named_in(object_id, payload)
                     large.append(object_id)
                 states.resolve(object_id, entry, payload, wake=False)
                 wanted.append((object_id, entry))
@@ -405,7 +405,7 @@ class CheckpointedCalls:
             self.on_footprint(task.task_id, *message.footprint)
         sent = self._footprints.pop(task.task_id, [])
         if LOADER_NAME in (payload := bytes(payload)):
-            self._spares.adopt(task, message, payload)
+            self._store_copies.adopt(task, message, payload)
         if call is None or task.cancelled:
             return False
         payloads = [payload] if message is None else self._split(call, message, payload)

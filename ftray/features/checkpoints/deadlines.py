@@ -71,12 +71,12 @@ class BoundedStorage:
     def _next(self, outcomes: system.SimpleQueue[T], extra_s: float) -> T:
         started_s = system.monotonic()
         answered = [started_s]
-        for turn in range(int((ANSWER_S + extra_s) / (ANSWER_S / 10))):  # Turns, since this process may be suspended.
+        for tick in range(int((ANSWER_S + extra_s) / (ANSWER_S / 10))):  # Counted, since this process may be suspended.
             with suppress(Empty):
                 return outcomes.get(timeout=ANSWER_S / 10)
-            if turn % 10 == 9 and not answered:
+            if tick % 10 == 9 and not answered:
                 break
-            if turn % 10 == 2 and extra_s >= ANSWER_S / 10:
+            if tick % 10 == 2 and extra_s >= ANSWER_S / 10:
                 answered = []
                 _start(partial(self._ping, answered))
         raise no_answer(system.monotonic() - started_s)
@@ -93,10 +93,10 @@ class BoundedStorage:
         early after many failures in a row. Raises TimeoutError."""
         waiting = iter(names)
         outcomes: system.SimpleQueue[tuple[str, Any]] = system.SimpleQueue()
-        turns: system.SimpleQueue[str | None] = system.SimpleQueue()
+        assigned: system.SimpleQueue[str | None] = system.SimpleQueue()
 
         def work() -> None:
-            while (name := turns.get()) is not None:
+            while (name := assigned.get()) is not None:
                 outcomes.put((name, _outcome(partial(request, name))))
 
         threads = running = failures = 0
@@ -104,7 +104,7 @@ class BoundedStorage:
         try:
             while True:
                 for name in islice(waiting, window - running if failures < FAILURES_MAX else 0):
-                    turns.put(name)
+                    assigned.put(name)
                     running += 1
                 if not running:
                     return
@@ -113,7 +113,7 @@ class BoundedStorage:
                         start_thread("ftray-checkpoint-io", work)
                         threads += 1
                 if not threads:
-                    turns.put(None)
+                    assigned.put(None)
                     work()
                 name, outcome = self._next(outcomes, size_bytes / BYTES_PER_S_MIN)
                 running = running - 1
@@ -124,9 +124,9 @@ class BoundedStorage:
         finally:
             with suppress(Empty):
                 while True:
-                    turns.get_nowait()
+                    assigned.get_nowait()
             for _ in range(threads):
-                turns.put(None)
+                assigned.put(None)
 
     def listing(self) -> dict[str, Stat | None]:
         return self.call(self.storage.listing, limit_s=LISTING_S)

@@ -5,7 +5,8 @@ it can, and otherwise goes through the driver, which also keeps a value whose wr
 only if it sees a file that the driver has just made: the same path may be another disk. Every read is checked against
 the digest.
 
-A reader tries the value's spare (`spares.py`), the directory, the driver, and then has it recomputed (`repairs.py`).
+A reader tries the value's store copy (`store_copies.py`), the directory, the driver, and then has it recomputed
+(`repairs.py`).
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from ftray.features.checkpoints.formats import FormatError, Large
 from ftray.features.checkpoints.locations import open_storage
 from ftray.features.checkpoints.outages import Activity, Outages
 from ftray.features.checkpoints.requests import Job, Requests
-from ftray.features.checkpoints.spares import Spares
 from ftray.features.checkpoints.storage import Chunks
 from ftray.features.checkpoints.store import CHUNK_BYTES, CheckpointStore, read_value
+from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import Stub, stub_in
 from ftray.owner.shell.runtime.state import Runtime
 
@@ -87,10 +88,10 @@ class _Access:
 
 
 class LargeValues:
-    def __init__(self, runtime: Runtime, requests: Requests, spares: Spares) -> None:
+    def __init__(self, runtime: Runtime, requests: Requests, store_copies: StoreCopies) -> None:
         self._runtime = runtime
         self._requests = requests
-        self._spares = spares
+        self._store_copies = store_copies
         self.own: tuple[Job, CheckpointStore] | None = None
         """In a driver: its job and store."""
         self._accesses: dict[Job, _Access] = {}
@@ -156,9 +157,9 @@ class LargeValues:
     def load(self, stub: Stub, recomputations: int = 0) -> Any:
         """The value. Raises CheckpointError, SerializationError."""
         if stub.substitute:
-            return self._spares.load_substitute(stub)
-        if (spare := self._spares.read(stub)) is not None:
-            return deserialize(spare)
+            return self._store_copies.load_substitute(stub)
+        if (stored := self._store_copies.read(stub)) is not None:
+            return deserialize(stored)
         access = self._access(stub.job)
         started_s = system.monotonic()
         asked: set[bool] = set()
@@ -187,7 +188,7 @@ class LargeValues:
                 why = reply[1:].decode() if reply else why
             if damaged or system.monotonic() - started_s >= GIVE_UP_AFTER_S:
                 raise CheckpointError(f"{what}, and {why}. Run the program again: it recomputes what is missing")
-            self._spares.sleep(RETRY_S)
+            self._store_copies.sleep(RETRY_S)
 
     def _load_recomputed(self, stub: Stub, what: str, reply: bytes, recomputations: int) -> Any:
         if reply.startswith(CONFLICTING):

@@ -2,7 +2,7 @@
 
 Role: shell, in the owner, under the runtime's lock. The owner keeps a call and its arguments while one of its large
 results is referenced, within `lineage_bytes_max`. A call that has just run would otherwise have freed its large
-arguments: it keeps them only if its results have no spares, and within a share of the object store.
+arguments: it keeps them only if its results have no store copies, and within a share of the object store.
 
 Rule: a recomputed value that differs from the stored one replaces it only if no delivered result depends on the old
 one, or if the reader insists because the directory stays unavailable. Otherwise the reader is refused. The record is
@@ -26,7 +26,7 @@ from ftray.features.checkpoints.formats import KEY_BYTES
 from ftray.features.checkpoints.identities import Identities
 from ftray.features.checkpoints.large_values import CONFLICTING, RECOMPUTED, REFUSED
 from ftray.features.checkpoints.service import Reply
-from ftray.features.checkpoints.spares import Spares
+from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import stub_in
 from ftray.owner.references.objects import FAILED, INLINE, PENDING, location_of
 from ftray.owner.references.table import Entry
@@ -49,20 +49,22 @@ class _Kept:
         self.held_bytes = held_bytes
         """What this call has added to the kept arguments, if it has run."""
         self.reruns: dict[bytes, bytes] = {}
-        """By object: the corresponding result of the task that runs it again, which `Spares` holds."""
+        """By object: the corresponding result of the task that runs it again, which `StoreCopies` holds."""
         self.substituted: set[bytes] = set()
 
 
 class Repairs:
-    def __init__(self, runtime: Runtime, identities: Identities, submitter: TaskSubmitter, spares: Spares) -> None:
+    def __init__(
+        self, runtime: Runtime, identities: Identities, submitter: TaskSubmitter, store_copies: StoreCopies
+    ) -> None:
         self._runtime = runtime
         self._identities = identities
         self._submitter = submitter
-        self._spares = spares
+        self._store_copies = store_copies
         self.kept: dict[bytes, _Kept] = {}
         """By task, oldest first."""
         self._size_bytes = self._held_bytes = 0
-        self._keepers: Counter[bytes] = Counter()
+        self._kept_counts: Counter[bytes] = Counter()
         """How many calls keep each large argument, whose size counts once."""
 
     def keep(self, call: Call, objects: list[bytes], ran: bool) -> None:
@@ -70,14 +72,14 @@ class Repairs:
             return
         entries = self._runtime.entries
         stored = {x: found.size for x in call.task.pinned_ids if (found := location_of(entries.get(x))) is not None}
-        added_bytes = sum(size for x, size in stored.items() if x not in self._keepers)
+        added_bytes = sum(size for x, size in stored.items() if x not in self._kept_counts)
         held_bytes = added_bytes if ran else 0
-        has_room = self._held_bytes + held_bytes <= self._spares.room_bytes()
-        if held_bytes and (objects[0] in self._spares.held or not has_room):
+        has_room = self._held_bytes + held_bytes <= self._store_copies.room_bytes()
+        if held_bytes and (objects[0] in self._store_copies.held or not has_room):
             return
         self.kept[call.task.task_id] = _Kept(call, objects, stored, held_bytes)
         self._runtime.table.add_submitted(call.task.pinned_ids)
-        self._keepers.update(stored.keys())
+        self._kept_counts.update(stored.keys())
         self._size_bytes += CALL_BYTES + len(call.payload) + added_bytes
         self._held_bytes += held_bytes
         while self._size_bytes > self._runtime.config.lineage_bytes_max:
@@ -93,9 +95,9 @@ class Repairs:
         kept = self.kept.pop(task_id)
         self._size_bytes -= CALL_BYTES + len(kept.call.payload)
         for object_id, size in kept.stored.items():
-            self._keepers[object_id] -= 1
-            if not self._keepers[object_id]:
-                del self._keepers[object_id]
+            self._kept_counts[object_id] -= 1
+            if not self._kept_counts[object_id]:
+                del self._kept_counts[object_id]
                 self._size_bytes -= size
         self._held_bytes -= kept.held_bytes
         self._runtime.table.remove_submitted(kept.call.task.pinned_ids)
@@ -128,7 +130,7 @@ class Repairs:
         for new_id in return_ids(task_id, task.num_returns):
             if (object_id := kept.call.task.task_id + new_id[16:]) in kept.objects and object_id not in kept.reruns:
                 kept.reruns[object_id] = new_id
-                self._spares.hold(object_id, new_id)
+                self._store_copies.hold(object_id, new_id)
             else:
                 self._runtime.released.append(new_id)
         return call

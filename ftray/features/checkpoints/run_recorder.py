@@ -176,7 +176,7 @@ class RunRecorder:
 
     def _wait_for_prune(self) -> None:
         directory = self._directory
-        for turn in range(int(SILENCE_S / PRUNE_CHECK_S)):
+        for attempt in range(int(SILENCE_S / PRUNE_CHECK_S)):
             try:
                 data = directory.bounded.read(formats.PRUNING_NAME, 0, PRUNING_BYTES_MAX)
                 directory.is_listing_stale = True
@@ -184,7 +184,7 @@ class RunRecorder:
                     return
             except (OSError, formats.FormatError):
                 return
-            if not turn:
+            if not attempt:
                 log.warning("%s is being pruned, so large results wait for that", shown_location(directory.storage))
             if self._ended.wait(PRUNE_CHECK_S):
                 return

@@ -21,13 +21,13 @@ from ftray.features.checkpoints.keys import Scope
 from ftray.features.checkpoints.large_values import LargeValues
 from ftray.features.checkpoints.progress_files import ProgressFiles
 from ftray.features.checkpoints.repairs import Repairs
+from ftray.features.checkpoints.reporter import REPORT_TIMEOUT_S, Reporter, Source
 from ftray.features.checkpoints.requests import Job, Requests
 from ftray.features.checkpoints.service import CheckpointService, Reply
-from ftray.features.checkpoints.spares import Spares
 from ftray.features.checkpoints.store import CheckpointStore
+from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import decode_stub
 from ftray.features.checkpoints.verdicts import Probe, Verdicts
-from ftray.features.checkpoints.witness import REPORT_TIMEOUT_S, Source, Witness
 from ftray.owner.shell.core import Core, get_core
 
 
@@ -40,8 +40,8 @@ class Checkpoints:
 
     def __init__(self, core: Core) -> None:
         self.requests = Requests(core.runtime, core.peers, core.objects, self._serve)
-        self.spares = Spares(core.runtime, core.objects)
-        self.large_values = LargeValues(core.runtime, self.requests, self.spares)
+        self.store_copies = StoreCopies(core.runtime, core.objects)
+        self.large_values = LargeValues(core.runtime, self.requests, self.store_copies)
         self.lost_outputs: set[bytes] = set()
         """The names of the returned files that a check has found missing."""
         self.tracer = Tracer(core.runtime, core.objects, self.requests, partial(untimed, core))
@@ -49,7 +49,7 @@ class Checkpoints:
         """None if this process only reads another job's results."""
         self.scopes: dict[bytes, Scope | None] = {}
         """The driver's under an empty name, and those of actors by incarnation."""
-        self.witness: Witness | None = None
+        self.reporter: Reporter | None = None
         """Made when the first function arrives."""
         self.exported: set[bytes] = set()
         """The classes of the actors that report."""
@@ -83,7 +83,7 @@ class Checkpoints:
                 if self._service is not None:
                     records_run = bool(runtime.config.record_checkpoint_runs)
                     self._bookkeeper = Bookkeeper(runtime.reactor, self._service, records_run)
-                self._repairs = Repairs(runtime, identities, submitter, self.spares)
+                self._repairs = Repairs(runtime, identities, submitter, self.store_copies)
                 self.calls = CheckpointedCalls(
                     runtime,
                     job,
@@ -93,7 +93,7 @@ class Checkpoints:
                     tasks,
                     submitter,
                     handoff,
-                    self.spares,
+                    self.store_copies,
                     self._first_identities,
                     self._bookkeeper,
                     self._repairs.keep,
@@ -131,16 +131,16 @@ class Checkpoints:
             if self._first_identities.known:
                 self._first_identities.forget(object_id)
             self._identities.used.discard(object_id)
-            if self.spares.held:
-                self.spares.release(object_id)
+            if self.store_copies.held:
+                self.store_copies.release(object_id)
             if self._repairs.kept:
                 self._repairs.on_freed(object_id)
 
     def close(self, is_finished: bool) -> None:
         """`is_finished`: no exception has ended the session."""
         self.tracer.close()
-        if self.witness is not None:
-            self.witness.watcher.close()
+        if self.reporter is not None:
+            self.reporter.watcher.close()
         if self._bookkeeper is not None:
             self._bookkeeper.summarize()
         if self._progress_files is not None:

@@ -35,10 +35,10 @@ class Stub(msgspec.Struct, array_like=True):
     owner: Address | None = None
     """Who can compute the value again."""
     object_id: bytes = b""
-    spare: bytes = b""
-    """The owner's object with the same bytes as the file, if there is one (`spares.py`)."""
-    spare_node: bytes = b""
-    """The node that has the spare. Only the owner is told."""
+    copy_id: bytes = b""
+    """The owner's object with the same bytes as the file, if there is one (`store_copies.py`)."""
+    copy_node: bytes = b""
+    """The node that has the store copy. Only the owner is told."""
     substitute: bytes = b""
     """The owner's object that is read instead of the file: a recomputed value that could not be stored."""
 

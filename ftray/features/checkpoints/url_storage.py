@@ -68,7 +68,7 @@ class Url:
         protocols = _protocols(self._fs)
         self._is_object_store = not protocols.isdisjoint(OBJECT_STORES)
         self.concurrency = CONCURRENCY if protocols.isdisjoint(ONE_CONNECTION) else 1
-        self._turn: AbstractContextManager[Any] = system.RLock() if self.concurrency == 1 else nullcontext()
+        self._connection_lock: AbstractContextManager[Any] = system.RLock() if self.concurrency == 1 else nullcontext()
         self.rewrite_interval_s = 0.0 if protocols.isdisjoint(("gs", "gcs")) else GCS_REWRITE_INTERVAL_S
         self._recent_writes = RecentChanges(self.rewrite_interval_s)
         self._refused = False
@@ -84,7 +84,7 @@ class Url:
             if self._refused and system.monotonic() - self._renewed_s > RENEW_S:
                 self._refused, self._renewed_s = False, system.monotonic()
                 self._fs, _ = self._open(self.location, **{**_options(self.location), "skip_instance_cache": True})
-            with self._turn:
+            with self._connection_lock:
                 yield self._fs
         except Exception as error:
             if self._is_object_store and (is_exiting or is_about_credentials(as_os_error(error))):

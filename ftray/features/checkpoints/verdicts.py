@@ -17,8 +17,8 @@ from ftray.base.wire.threads import NoThreadError, start_thread
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.handoff import Handoff
 from ftray.features.checkpoints.ledger import NOTHING, SIMULATED, Basis, Site
+from ftray.features.checkpoints.reporter import Source
 from ftray.features.checkpoints.requests import Requests
-from ftray.features.checkpoints.witness import Source
 
 Probe = Callable[[Site, list[bytes]], list[str]]
 """For each report, why it does not hold at the site; empty if it does. Blocks."""

@@ -166,12 +166,12 @@ def test_a_value_that_cannot_be_recomputed_is_awaited(cluster, tmp_path, bucket,
 
 
 @simulated(nodes=2)
-def test_the_file_is_read_when_the_spare_has_died_with_its_node(cluster, tmp_path, bucket):
+def test_the_file_is_read_when_the_store_copy_has_died_with_its_node(cluster, tmp_path, bucket):
     restart(cluster, URL)
     node = cluster.add_node(1, resources={"place": 1})
     ref = draw.options(resources={"place": 1}, max_retries=0).remote(tmp_path, LARGE)
     ftray.wait([ref])
-    assert get_core().checkpoints.spares.held
+    assert get_core().checkpoints.store_copies.held
     cluster.kill_node(node)
     assert ftray.get(same.remote(ref)) == ftray.get(ref)
     assert ran(tmp_path) == ["draw"]

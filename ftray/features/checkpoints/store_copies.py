@@ -1,11 +1,11 @@
 """Keeps large results in the object store too, so that the job that made them does not need a URL to read them.
 
-Role: shell. The worker stores a *spare* as a further return of its task, and the owner holds it for as long as the
-result. It takes the space that the result would take without a checkpoint. A spare has no lineage: if it is lost, the
-file is read.
+Role: shell. The worker stores a *store copy* as a further return of its task, and the owner holds it for as long as the
+result. It takes the space that the result would take without a checkpoint. A store copy has no lineage: if it is lost,
+the file is read.
 
-Rejected: the result itself in the store (a node's death would run its task again); spares for folders (which do not
-have outages, and are as fast as spilled objects).
+Rejected: the result itself in the store (a node's death would run its task again); store copies for folders (which do
+not have outages, and are as fast as spilled objects).
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from ftray.owner.shell.runtime.waiting import Waiter
 from ftray.owner.tasks.records import TaskRecord
 
 READ_S, BYTES_PER_S_MIN = 10.0, 10 << 20
-"""After this time for a spare, whose node may be unreachable, the file is read."""
+"""After this time for a store copy, whose node may be unreachable, the file is read."""
 STORE_SHARE = 0.1
 
 
-class Spares:
+class StoreCopies:
     def __init__(self, runtime: Runtime, objects: ObjectAccess) -> None:
         self._runtime = runtime
         self._objects = objects
         self.held: dict[bytes, list[bytes]] = {}
-        """By result: the objects that stand in for its file. The first is its spare, if it has one."""
+        """By result: the objects that stand in for its file. The first is its store copy, if it has one."""
 
     # --- in the worker that ran the task ------------------------------------------------------------------------------
 
     def write(self, link: Link, task: PushTask, index: int, stub: Stub, value: Serialized) -> None:
-        """Stores a spare if there is space, and names it in the stub. Not under the lock."""
-        spare = return_id(task.task_id, task.num_returns + index)
+        """Stores a store copy if there is space, and names it in the stub. Not under the lock."""
+        copy_id = return_id(task.task_id, task.num_returns + index)
         with suppress(FtrayError):
-            self._objects.write_result(spare, value, link.peer, task.attempt)
-            stub.spare = spare
-            stub.spare_node = self._runtime.node_id
+            self._objects.write_result(copy_id, value, link.peer, task.attempt)
+            stub.copy_id = copy_id
+            stub.copy_node = self._runtime.node_id
 
     # --- in the owner, under the lock ---------------------------------------------------------------------------------
 
     def adopt(self, task: TaskRecord, message: TaskReturns | None, payload: bytes) -> None:
-        """Takes over the spares that the stubs in a task's reply name."""
+        """Takes over the store copies that the stubs in a task's reply name."""
         if message is None:
             sizes = [len(payload)]
         else:
@@ -63,14 +63,14 @@ class Spares:
         offset = 0
         for index, size in enumerate(sizes):
             stub = stub_in(payload[offset : (offset := offset + size)])
-            if stub is None or not stub.spare_node or stub.spare in self._runtime.entries:
+            if stub is None or not stub.copy_node or stub.copy_id in self._runtime.entries:
                 continue
-            self._runtime.table.add_owned(stub.spare)
-            value = Value(kinds.IN_STORE, stub.large.size, stub.spare_node, attempt=task.attempt)
-            self._objects.take_value(stub.spare, value, b"")
+            self._runtime.table.add_owned(stub.copy_id)
+            value = Value(kinds.IN_STORE, stub.large.size, stub.copy_node, attempt=task.attempt)
+            self._objects.take_value(stub.copy_id, value, b"")
             if task.last_attempt:  # Other attempts may have stored it on other nodes.
-                self._objects.reconstruction.moved.add(stub.spare)
-            self.hold(return_id(task.task_id, index), stub.spare)
+                self._objects.reconstruction.moved.add(stub.copy_id)
+            self.hold(return_id(task.task_id, index), stub.copy_id)
 
     def hold(self, object_id: bytes, other: bytes) -> None:
         """Takes over a local reference to `other`, until the object is freed."""
@@ -84,9 +84,9 @@ class Spares:
             self._runtime.tick_soon()
 
     def named_in(self, object_id: bytes, payload: bytes) -> bytes:
-        """A new result's stub, with its spare if it has one."""
+        """A new result's stub, with its store copy if it has one."""
         stub = stub_in(payload) if object_id in self.held else None
-        return payload if stub is None else replace(stub, spare=self.held[object_id][0]).payload()
+        return payload if stub is None else replace(stub, copy_id=self.held[object_id][0]).payload()
 
     def room_bytes(self) -> float:
         """How much of the object store may be held only to recompute results."""
@@ -96,15 +96,15 @@ class Spares:
     # --- in a reader, not under the lock ------------------------------------------------------------------------------
 
     def read(self, stub: Stub) -> memoryview | None:
-        """The serialized value, if its spare can be read."""
-        if not stub.spare or stub.owner is None:
+        """The serialized value, if its store copy can be read."""
+        if not stub.copy_id or stub.owner is None:
             return None
         timeout_s = READ_S + stub.large.size / BYTES_PER_S_MIN
         try:
-            ref = self._objects.ref_loader(None)(stub.spare, *stub.owner)
+            ref = self._objects.ref_loader(None)(stub.copy_id, *stub.owner)
             if self._objects.wait_ready([ref], timeout_s) is not None:
                 return None
-            (view,) = self._objects.views_of([stub.spare], timeout_s)
+            (view,) = self._objects.views_of([stub.copy_id], timeout_s)
         except (FtrayError, UnreadableError):
             return None
         if xxh3_128_digest(view) != stub.large.digest:  # It is from another attempt.

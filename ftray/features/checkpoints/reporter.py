@@ -44,12 +44,12 @@ class _Account:
         """The watcher's count of changes at the last report."""
         self.reported: bytes | None = None
         self.reaches: dict[tuple[frozenset[str], frozenset[Place]], bool] = {}
-        """The answers of `Witness.reaches` since the last report."""
+        """The answers of `Reporter.reaches` since the last report."""
         self.uses_state = False
         """Other tasks set globals or variables that it reads, so each of them may outdate the report."""
 
 
-class Witness:
+class Reporter:
     """`other` gives the fact about a named actor or the setup hook, as they are now."""
 
     def __init__(self, runtime: Runtime, requests: Requests, other: Callable[[tuple[str, ...]], Fact]) -> None:
