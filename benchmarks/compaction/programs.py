@@ -16,10 +16,11 @@ from pathlib import Path
 from benchmarks.protocol import Recorder, Request
 from benchmarks.rows import VALUE
 from ftray.gcs.replica import SingleReplica
+from ftray.gcs.state import requests
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.tables import ActorRecord, KvRecord, Record
+from ftray.gcs.state.tables import ActorRecord, KvRecord, Record, Result
 
 CLUSTER = b"C" * 16
 VALUE_BYTES = 1_000
@@ -56,10 +57,13 @@ def filled(megabytes: float, actors: bool) -> GcsState:
 
 def writes(replica: SingleReplica) -> Iterator[float]:
     """A client that writes small values and times them."""
+    results: list[Result] = []
     for sequence in itertools.count(1):
         command = encode_command(KvPut(Namespace("w"), b"%d" % (sequence % 100), os.urandom(200)))
         began_s = time.perf_counter()
-        assert replica.submit(b"writer", sequence, command).ok
+        replica.propose(requests.Request(b"writer", sequence, command), results.append)
+        replica.settle()
+        assert results.pop().ok
         yield 1000.0 * (time.perf_counter() - began_s)
 
 
@@ -107,7 +111,7 @@ def measure(request: Request, recorder: Recorder) -> None:
     replica.state = filled(request.settings["state_mb"] * request.scale, request.arguments["actors"])
     figures = compact_in_steps(replica)
     began_s = time.perf_counter()
-    replica.compact()
+    replica.compactor.run_blocking()
     figures["blocking_compaction_ms"] = 1000.0 * (time.perf_counter() - began_s)
     replica.close()
     began_s = time.perf_counter()

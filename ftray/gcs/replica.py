@@ -262,31 +262,6 @@ class SingleReplica:
         for reply in replies:
             self._call(reply, Result(code, message, self.state.revision))
 
-    def submit(self, client_id: bytes, sequence: int, command: bytes) -> Result:
-        """Executes one command, blocking. See `submit_many`."""
-        return self.submit_many([Request(client_id, sequence, command)])[0]
-
-    def submit_many(self, requests: Sequence[Request]) -> list[Result]:
-        """Executes commands with one fsync, publishes their changes, and returns the results in order.
-
-        Raises JournalWriteError (a full disk, say): nothing was applied, and the call may be retried. Raises
-        JournalFailedError (the disk failed; the replica is closed), ReplicaClosedError, and RuntimeError inside a
-        callback, which must use `propose`.
-        """
-        journal = self._open_journal()
-        if self._busy:
-            raise RuntimeError("submit inside a callback of the replica: use propose")
-        try:
-            self._wait_for_batch(journal)
-            checked = self._write(journal, requests)
-            journal.sync()
-            return self._apply(checked)
-        except errors.JournalWriteError:
-            raise
-        except BaseException:
-            self.close()  # The journal and the state in memory may differ now.
-            raise
-
     def settle(self) -> None:
         """Executes the commands that have been proposed, blocking. Raises the errors of `flush`, ReplicaClosedError."""
         journal = self._open_journal()
@@ -352,21 +327,6 @@ class SingleReplica:
             self._busy = False
 
     # --- the journal -------------------------------------------------------------------------------------------------
-
-    def compact(self) -> None:
-        """Replaces the journal with a snapshot. It blocks the replica, so it is meant for tools.
-
-        Raises JournalWriteError (the old journal stays in use), JournalFailedError, ReplicaClosedError.
-        """
-        journal = self._open_journal()
-        try:
-            self._wait_for_batch(journal)
-            self.compactor.run_blocking()
-        except errors.JournalWriteError:
-            raise
-        except BaseException:
-            self.close()
-            raise
 
     def _begin_compaction(self, wait: bool) -> Compaction:
         return self._open_journal().begin_compaction(self.state.capture(), 0, self._index, wait=wait)

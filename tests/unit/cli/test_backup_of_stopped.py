@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 import pytest
+from support.gcs.single_replica import execute
 
 from ftray.cli.backup_of_stopped import back_up_directories
 from ftray.features.durable.replication import file_format
@@ -40,7 +41,7 @@ def head(directory, mark=b"", term=0):
     ]
     with contextlib.closing(SingleReplica(directory, CLUSTER, fsync=False)) as replica:
         for number, command in enumerate(commands, 1):
-            assert replica.submit(DRIVER, number, c.encode_command(command)).ok
+            assert execute(replica, DRIVER, number, c.encode_command(command)).ok
         if term:
             convert(replica, directory, "tcp:a:1", False, OS_FILES)
     if term:

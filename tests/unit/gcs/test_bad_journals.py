@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from support.gcs.gcs_states import kv_keys
 from support.gcs.heads_world import HeadsWorld
+from support.gcs.single_replica import execute
 from support.wire_hosts import install_clock
 
 from ftray.gcs.files import OsFiles
@@ -53,7 +54,7 @@ class Single:
         self.note = self.replica.note
 
     def put(self, key: bytes) -> None:
-        assert self.replica.submit(b"", 0, write(key)).ok
+        assert execute(self.replica, b"", 0, write(key)).ok
 
     def idle(self) -> None:
         self.replica.flush()
@@ -62,7 +63,7 @@ class Single:
         return kv_keys(self.replica.state, "ns")
 
     def compact(self) -> None:
-        self.replica.compact()
+        self.replica.compactor.run_blocking()
 
     def kill(self) -> None:
         journal = self.replica._journal

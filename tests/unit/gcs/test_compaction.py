@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from support.gcs.journal_twin import Pieces, entry, folded, opened, small, text_of
+from support.gcs.single_replica import execute
 
 from ftray.gcs.compaction import Compactor
 from ftray.gcs.files import OsFiles
@@ -27,6 +28,7 @@ from ftray.gcs.state.checksums import joined_crc
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import JournalClosedError, JournalError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.tables import Code
 from ftray.sim.kernel.disk import Disk, SimFiles
 
 CLUSTER = b"C" * 16
@@ -415,14 +417,14 @@ def test_a_head_alone_compacts_in_its_turns(tmp_path: Path, monkeypatch: pytest.
     sequence = 0
     while not replica.compactor.running:
         sequence += 1
-        assert replica.submit(b"c", sequence, put(f"k{sequence}", bytes(300))).ok
+        assert execute(replica, b"c", sequence, put(f"k{sequence}", bytes(300))).ok
     assert replica.next_wake_ms() == 0.0
     turns = 0
     while replica.next_wake_ms() == 0.0:
         turns += 1
         if turns % 3 == 0:  # in between it answers
             sequence += 1
-            assert replica.submit(b"c", sequence, put(f"k{sequence}", bytes(300))).ok
+            assert execute(replica, b"c", sequence, put(f"k{sequence}", bytes(300))).ok
         replica.flush()
     assert turns > 20 and sequence > 150
     before = replica.state.snapshot()
@@ -439,7 +441,7 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
     sequence = 0
     while not replica.compactor.running:
         sequence += 1
-        replica.submit(b"c", sequence, put(f"k{sequence}", bytes(300)))
+        execute(replica, b"c", sequence, put(f"k{sequence}", bytes(300)))
     new = tmp_path / (JOURNAL_NAME + ".new")
     assert new.exists()
     real = os.pwrite
@@ -450,10 +452,9 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
         return real(fd, data, offset)
 
     monkeypatch.setattr("ftray.base.system.pwrite", full)
-    with pytest.raises(JournalWriteError):
-        replica.submit(b"c", sequence + 1, put("x"))
+    assert execute(replica, b"c", sequence + 1, put("x")).code is Code.UNAVAILABLE
     assert not new.exists() and not replica.compactor.running
-    assert replica.submit(b"c", sequence + 1, put("x")).ok
+    assert execute(replica, b"c", sequence + 1, put("x")).ok
     replica.close()
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from support.gcs.gcs_world import ACTOR, JOB, NODE, WORKER, Events, World, gcs_world, raylet, register_actor
+from support.gcs.single_replica import execute
 
 from ftray.base.wire import messages as m
 from ftray.base.wire.reactor import Link
@@ -109,7 +110,7 @@ def test_a_new_leader_resumes_unfinished_work(world: World) -> None:
     node = world.client(NODE, NODE, events)
     assert world.add_node(node).ok
     world.add_job(driver)
-    world.replica.submit(WORKER, 100, encode_command(register_actor()))  # committed, and the head dies
+    execute(world.replica, WORKER, 100, encode_command(register_actor()))  # committed, and the head dies
     world.restart()
     world.settle(RECONNECT_MAX_MS)
     assert [type(message) for message in events.of("other")] == [m.StartActor]

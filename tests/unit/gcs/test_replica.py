@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from support.gcs.gcs_states import kv_keys
+from support.gcs.single_replica import execute, execute_all
 
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, SNAPSHOT, Record
@@ -67,16 +68,16 @@ def test_it_is_a_replica(tmp_path: Path) -> None:
 def test_every_acknowledged_write_is_there_after_a_crash(tmp_path: Path) -> None:
     replica = opened(tmp_path)
     identity = replica.replica_id
-    results = replica.submit_many([Request(ME, 1, put("a")), Request(YOU, 1, put("b")), Request(b"", 0, put("c"))])
+    results = execute_all(replica, [Request(ME, 1, put("a")), Request(YOU, 1, put("b")), Request(b"", 0, put("c"))])
     assert [each.revision for each in results] == [1, 2, 3]
-    assert replica.submit(ME, 2, put("a", "w")).ok
+    assert execute(replica, ME, 2, put("a", "w")).ok
     before = replica.state.snapshot()
     crash(replica)
     again = opened(tmp_path)
     assert again.state.snapshot() == before and again.replica_id == identity and again.note == ""
     # A retry of what was acknowledged, and of what was not, after the restart.
-    assert again.submit(ME, 2, put("a", "w")) == Result(Code.OK, "", 4, 0)
-    assert again.submit(YOU, 1, put("b")) == results[1]
+    assert execute(again, ME, 2, put("a", "w")) == Result(Code.OK, "", 4, 0)
+    assert execute(again, YOU, 1, put("b")) == results[1]
     assert again.state.snapshot() == before
     again.close()
 
@@ -85,11 +86,11 @@ def test_one_sync_for_a_batch_and_none_for_repeats(tmp_path: Path, monkeypatch: 
     replica = opened(tmp_path)
     syncs: list[int] = []
     monkeypatch.setattr(Journal, "_make_durable", lambda self, fd: syncs.append(1))
-    replica.submit_many([Request(ME, n, put(str(n))) for n in range(10)] + [Request(ME, 9, put("again"))])
+    execute_all(replica, [Request(ME, n, put(str(n))) for n in range(10)] + [Request(ME, 9, put("again"))])
     assert len(syncs) == 1
-    replica.submit(ME, 9, put("9"))
-    assert replica.submit(ME, 8, put("8")).code is Code.STALE
-    assert replica.submit_many([]) == []
+    execute(replica, ME, 9, put("9"))
+    assert execute(replica, ME, 8, put("8")).code is Code.STALE
+    assert execute_all(replica, []) == []
     assert len(syncs) == 1
     monkeypatch.undo()
     replica.close()
@@ -118,12 +119,12 @@ def test_the_disk_comes_before_the_state_and_the_answer(tmp_path: Path, monkeypa
 def test_bad_and_oversized_commands_are_answered_and_not_written(tmp_path: Path) -> None:
     replica = opened(tmp_path, value_bytes_max=5)
     size = (tmp_path / JOURNAL_NAME).stat().st_size
-    assert replica.submit(ME, 1, b"\xffrubbish").code is Code.INVALID
-    refused = replica.submit(ME, 1, put("k", "123456"))
+    assert execute(replica, ME, 1, b"\xffrubbish").code is Code.INVALID
+    refused = execute(replica, ME, 1, put("k", "123456"))
     assert refused.code is Code.TOO_LARGE and "limit of 5" in refused.message and "b'k'" in refused.message
-    assert replica.submit(b"x" * 100, 1, put("k")).code is Code.INVALID
+    assert execute(replica, b"x" * 100, 1, put("k")).code is Code.INVALID
     assert (tmp_path / JOURNAL_NAME).stat().st_size == size
-    results = replica.submit_many([Request(ME, 1, b""), Request(ME, 1, put("k", "12345")), Request(YOU, 1, b"")])
+    results = execute_all(replica, [Request(ME, 1, b""), Request(ME, 1, put("k", "12345")), Request(YOU, 1, b"")])
     assert [each.code for each in results] == [Code.INVALID, Code.OK, Code.INVALID]
     replica.close()
 
@@ -141,10 +142,9 @@ def test_callbacks_may_propose_and_must_not_submit(tmp_path: Path, caplog: pytes
         seen.append(changes)
         if len(seen) == 1:
             replica.propose(Request(b"", 0, put("more")), results.append)
-            for use in (replica.flush, lambda: replica.submit(ME, 2, put("x"))):
-                with pytest.raises(RuntimeError, match="propose") as caught:
-                    use()
-                wrong.append(str(caught.value))
+            with pytest.raises(RuntimeError, match="propose") as caught:
+                replica.flush()
+            wrong.append(str(caught.value))
         raise ValueError("a broken watcher")
 
     end = replica.on_change(on_change)
@@ -152,10 +152,10 @@ def test_callbacks_may_propose_and_must_not_submit(tmp_path: Path, caplog: pytes
     replica.flush()
     assert [each.revision for each in results] == [1, 2]
     assert [change.key for changes in seen for change in changes] == [b"ns\0first", b"ns\0more"]
-    assert len(wrong) == 2 and "a broken watcher" in caplog.text
+    assert len(wrong) == 1 and "a broken watcher" in caplog.text
     end()
     end()
-    replica.submit(ME, 2, put("last"))
+    execute(replica, ME, 2, put("last"))
     assert len(seen) == 2
     replica.close()
 
@@ -169,7 +169,7 @@ def test_queued_commands_are_answered_on_close(tmp_path: Path) -> None:
     with pytest.raises(ReplicaClosedError):
         replica.propose(Request(ME, 2, put("a")), results.append)
     with pytest.raises(ReplicaClosedError):
-        replica.submit(ME, 2, put("a"))
+        replica.settle()
 
 
 # --- trouble with the disk --------------------------------------------------------------------------------------------
@@ -179,17 +179,15 @@ def test_a_full_disk_refuses_commands_and_the_replica_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     replica = opened(tmp_path)
-    replica.submit(ME, 1, put("a"))
+    execute(replica, ME, 1, put("a"))
     monkeypatch.setattr("ftray.base.system.pwrite", no_space)
-    with pytest.raises(JournalWriteError):
-        replica.submit(ME, 2, put("b"))
     results: list[Result] = []
     replica.propose(Request(ME, 2, put("b")), results.append)
     replica.flush()
     assert results[0].code is Code.UNAVAILABLE and "free some disk space" in results[0].message
     assert replica.state.revision == 1 and "free some disk space" in caplog.text
     monkeypatch.undo()
-    assert replica.submit(ME, 2, put("b")) == Result(Code.OK, "", 2, 1)
+    assert execute(replica, ME, 2, put("b")) == Result(Code.OK, "", 2, 1)
     crash(replica)
     again = opened(tmp_path)
     assert kv_keys(again.state, "ns") == [b"a", b"b"]
@@ -206,7 +204,7 @@ def test_a_failed_disk_stops_the_replica(tmp_path: Path, monkeypatch: pytest.Mon
     assert [each.code for each in results] == [Code.NOT_LEADER]
     assert not replica.is_leader
     with pytest.raises(ReplicaClosedError, match="disk failed"):
-        replica.submit(ME, 2, put("b"))
+        execute(replica, ME, 2, put("b"))
 
 
 def test_a_fault_between_disk_and_state_stops_the_replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,7 +214,7 @@ def test_a_fault_between_disk_and_state_stops_the_replica(tmp_path: Path, monkey
     replica = opened(tmp_path)
     monkeypatch.setattr(GcsState, "apply", out_of_memory)
     with pytest.raises(MemoryError):
-        replica.submit(ME, 1, put("a"))
+        execute(replica, ME, 1, put("a"))
     assert not replica.is_leader
     monkeypatch.undo()
     again = opened(tmp_path)
@@ -230,15 +228,15 @@ def test_a_fault_between_disk_and_state_stops_the_replica(tmp_path: Path, monkey
 def test_the_journal_is_compacted_as_it_grows(tmp_path: Path) -> None:
     replica = opened(tmp_path, compact_bytes=20_000)
     for n in range(100):
-        assert replica.submit(ME, n, put("key", "x" * 1_000 + str(n))).ok
+        assert execute(replica, ME, n, put("key", "x" * 1_000 + str(n))).ok
     assert (tmp_path / JOURNAL_NAME).stat().st_size < 25_000
     before = replica.state.snapshot()
     crash(replica)
     again = opened(tmp_path)
     assert again.state.snapshot() == before
-    assert again.submit(ME, 99, put("key", "other")).revision == 100
-    again.compact()
-    assert again.submit(ME, 100, put("key", "last")).revision == 101
+    assert execute(again, ME, 99, put("key", "other")).revision == 100
+    again.compactor.run_blocking()
+    assert execute(again, ME, 100, put("key", "last")).revision == 101
     crash(again)
     third = opened(tmp_path)
     assert third.state.kv_get("ns", b"key") == b"last"
@@ -254,14 +252,14 @@ def test_a_compaction_that_fails_is_put_off(
     replica = opened(tmp_path, compact_bytes=5_000)
     monkeypatch.setattr(Journal, "begin_compaction", refuse)
     for n in range(20):
-        assert replica.submit(ME, n, put("key", "x" * 1_000 + str(n))).ok
+        assert execute(replica, ME, n, put("key", "x" * 1_000 + str(n))).ok
     assert 1 <= caplog.text.count("the old journal is kept") <= 5
     replica.close()
 
 
 def test_a_torn_end_is_noted(tmp_path: Path) -> None:
     replica = opened(tmp_path)
-    replica.submit(ME, 1, put("a"))
+    execute(replica, ME, 1, put("a"))
     crash(replica)
     with (tmp_path / JOURNAL_NAME).open("ab") as file:
         file.write(b"half a fra")

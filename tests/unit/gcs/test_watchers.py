@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.gcs.gcs_world import Events, RawClient, World, gcs_world, put
+from support.gcs.single_replica import execute
 
 from ftray.base.wire import messages as m
 from ftray.base.wire.reactor import Link
@@ -118,10 +119,10 @@ def test_after_compaction_a_watch_resumes_with_a_snapshot(
     world.stop()
     changes.clear()
     world.start()
-    world.replica.submit(b"other", 1, encode_command(c.KvDelete("ns", b"gone")))
+    execute(world.replica, b"other", 1, encode_command(c.KvDelete("ns", b"gone")))
     for number in range(10):
-        world.replica.submit(b"other", 2 + number, encode_command(put(b"kept", b"%d" % number)))
-    world.replica.submit(b"other", 20, encode_command(put(b"new", b"n")))
+        execute(world.replica, b"other", 2 + number, encode_command(put(b"kept", b"%d" % number)))
+    execute(world.replica, b"other", 20, encode_command(put(b"new", b"n")))
     world.settle(RECONNECT_MAX_MS)
     assert dict(values(changes)) == {b"gone": None, b"kept": b"9", b"new": b"n"}
     assert len(changes) == 3
