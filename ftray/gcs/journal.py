@@ -28,7 +28,10 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
+
+import msgspec
+from msgspec.structs import replace
 
 from ftray.gcs.compaction import BytesSource, Compaction, SnapshotExtent, SnapshotFile, Source, write_all
 from ftray.gcs.files import OS_FILES, Files, Syncing
@@ -94,7 +97,7 @@ def stored_header(path: Path, files: Files) -> Header | None:
     return None if isinstance(header, str) else header
 
 
-class _File(NamedTuple):
+class _File(msgspec.Struct, frozen=True):
     """An open journal file, and where the next frame goes."""
 
     fd: int
@@ -242,7 +245,7 @@ class Journal:
                 self.files.sync_directory(self.path.parent)
         except OSError as error:
             self._fail(f"made durable ({error})", error)
-        self._file = file._replace(size_bytes=offset, sequence=sequence, sealed=sealed)
+        self._file = replace(file, size_bytes=offset, sequence=sequence, sealed=sealed)
 
     def _open_file(self, any_replica: bool) -> None:
         fd = self.files.open(self.path, os.O_RDWR)
@@ -364,7 +367,7 @@ class Journal:
         except OSError as error:
             self._fail(f"made durable ({error})", error)
         end = file.size_bytes + FRAME_HEAD_BYTES + length
-        self._file = file._replace(size_bytes=end, sequence=file.sequence + 1, sealed=False)
+        self._file = replace(file, size_bytes=end, sequence=file.sequence + 1, sealed=False)
         return self._syncing is None
 
     @property
@@ -431,7 +434,7 @@ class Journal:
             self._write_frame(file, [], 0)
         except OSError:
             return  # the next frame or seal overwrites it
-        self._file = file._replace(sealed=True)
+        self._file = replace(file, sealed=True)
 
     def begin_compaction(
         self, source: Source, term: int, index: int, keep: Iterable[Record] = (), *, wait: bool = False
@@ -550,7 +553,7 @@ class Journal:
             self.files.ftruncate(file.fd, file.size_bytes)
         except OSError:
             self._fail(f"written ({error}) nor rolled back", error)
-        self._file = file._replace(sealed=False)
+        self._file = replace(file, sealed=False)
         raise errors.JournalWriteError(
             f"the journal {self.path} could not be written ({error}): nothing of the batch took effect; free some disk "
             "space"

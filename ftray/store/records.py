@@ -28,19 +28,19 @@ class StoreError(Exception):
     """A client's request is invalid; nothing was changed. The text is for the reply."""
 
 
-class Created(NamedTuple):
+class Created(msgspec.Struct, frozen=True):
     """Space allocated at `offset`."""
 
     offset: int
 
 
-class CreatedFile(NamedTuple):
+class CreatedFile(msgspec.Struct, frozen=True):
     """Memory is full, but the client may write the file with this number."""
 
     number: int
 
 
-class Exists(NamedTuple):
+class Exists(msgspec.Struct, frozen=True):
     """The object is here and sealed already (at NOWHERE, if it is on disk).
 
     It was not pinned for the client.
@@ -50,7 +50,7 @@ class Exists(NamedTuple):
     size: int
 
 
-class Full(NamedTuple):
+class Full(msgspec.Struct, frozen=True):
     """Out of space. In bytes: needed, total free, largest free block and evictable.
 
     With `needed` above `capacity`, it will never fit.
@@ -63,14 +63,14 @@ class Full(NamedTuple):
     capacity: int
 
 
-class MemoryLocation(NamedTuple):
+class MemoryLocation(msgspec.Struct, frozen=True):
     """The location of a pinned object in the arena."""
 
     offset: int
     size: int
 
 
-class FileLocation(NamedTuple):
+class FileLocation(msgspec.Struct, frozen=True):
     """The file, size and checksum of a pinned object."""
 
     number: int
@@ -78,13 +78,13 @@ class FileLocation(NamedTuple):
     checksum: int
 
 
-class Lost(NamedTuple):
+class Lost(msgspec.Struct, frozen=True):
     """The object was here, and its only copy is damaged."""
 
     why: str
 
 
-class Job(NamedTuple):
+class Job(msgspec.Struct, frozen=True):
     """A transfer between memory and a file. A write creates the file with the job's number."""
 
     number: int

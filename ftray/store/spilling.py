@@ -87,7 +87,7 @@ class Refusal(Enum):
     DISK_FULL = "disk full"
 
 
-class Refused(NamedTuple):
+class Refused(msgspec.Struct, frozen=True):
     """A creation is refused; `text` is the disk error or the client's mistake."""
 
     why: Refusal

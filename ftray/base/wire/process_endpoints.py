@@ -10,10 +10,11 @@ receives it can connect without a lookup:
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import NamedTuple
+
+import msgspec
 
 
-class ProcessEndpoint(NamedTuple):
+class ProcessEndpoint(msgspec.Struct, frozen=True):
     socket: str
     """`unix:PATH`."""
     address: str = ""

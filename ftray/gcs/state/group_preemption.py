@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+
+import msgspec
 
 from ftray.gcs.state.group_placement import choose_nodes
 from ftray.gcs.state.lifecycle import ON_NODE
@@ -20,7 +21,7 @@ PRUNE_TRIES_MAX = 4
 """How many victims are checked for being unnecessary. Each check scans all nodes."""
 
 
-class Victim(NamedTuple):
+class Victim(msgspec.Struct, frozen=True):
     """The committed bundles of one attempt of a group on one node."""
 
     group_id: bytes
@@ -32,7 +33,7 @@ class Victim(NamedTuple):
     """The number of the group's actors on the node."""
 
 
-class Preemption(NamedTuple):
+class Preemption(msgspec.Struct, frozen=True):
     """The bundles to give up, and the nodes on which the lost bundles fit afterwards."""
 
     victims: list[Victim]

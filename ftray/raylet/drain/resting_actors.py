@@ -9,7 +9,9 @@ Sizes are rounded to powers of two, so that they rarely cause a report.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.base.wire.process_queries import GetIdleness
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 ANSWER_MS = 500.0
 
 
-class _Idleness(NamedTuple):
+class _Idleness(msgspec.Struct, frozen=True):
     since_s: float | None = None
     lossless: bool = False
 

@@ -18,7 +18,8 @@ import contextlib
 import os
 import signal
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+
+import msgspec
 
 from ftray.base import system
 from ftray.raylet.memory.logic.control_groups import Group, dies_whole
@@ -56,7 +57,7 @@ def _shared_bytes(pid: int, size_bytes: int) -> int:
     return max(0, kib.get("Anonymous:", 0) - kib.get("Pss_Anon:", kib.get("Pss:", 0))) << 10
 
 
-class _Stat(NamedTuple):
+class _Stat(msgspec.Struct, frozen=True):
     parent: int
     group: int
     started: str
@@ -68,7 +69,7 @@ def _stat(pid: int) -> _Stat | None:
     return _Stat(int(fields[1]), int(fields[2]), fields[19]) if len(fields) > 19 else None
 
 
-class _Shared(NamedTuple):
+class _Shared(msgspec.Struct, frozen=True):
     pids: tuple[int, ...]
     size_bytes: int
     until_s: float

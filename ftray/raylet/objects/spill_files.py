@@ -15,8 +15,8 @@ import itertools
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
+import msgspec
 import trio
 
 from ftray.base.wire.threads import NoThreadError
@@ -29,7 +29,7 @@ BATCH_BYTES = 4 << 20
 """Small jobs go to the thread together, up to this size."""
 
 
-class Done(NamedTuple):
+class Done(msgspec.Struct, frozen=True):
     job: Job
     checksum: int = 0
     error: str = ""

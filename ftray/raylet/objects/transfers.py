@@ -25,8 +25,9 @@ import contextlib
 import errno
 import logging
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
+import msgspec
 import trio
 
 from ftray.base import system
@@ -54,7 +55,7 @@ IDLE_MAX = 8
 """The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
 
 
-class Fetched(NamedTuple):
+class Fetched(msgspec.Struct, frozen=True):
     """The result of a fetch. With an `error` the object is not here."""
 
     number: int
@@ -72,7 +73,7 @@ class Fetched(NamedTuple):
     """The errno, if this node's disk failed to store the file."""
 
 
-class Requested(NamedTuple):
+class Requested(msgspec.Struct, frozen=True):
     """Another node's request for an object, to be answered by `send`."""
 
     number: int
@@ -86,7 +87,7 @@ class Requested(NamedTuple):
     """The nodes that it was redirected to without success."""
 
 
-class Sent(NamedTuple):
+class Sent(msgspec.Struct, frozen=True):
     """The source given to `send` is no longer being read."""
 
     number: int
@@ -94,7 +95,7 @@ class Sent(NamedTuple):
     """The object's file was damaged."""
 
 
-class Source(NamedTuple):
+class Source(msgspec.Struct, frozen=True):
     """Where an object's bytes are: in memory at `offset`, or in a file, with their checksum."""
 
     size: int
@@ -105,13 +106,13 @@ class Source(NamedTuple):
     """The requester's position among the nodes that fetch the object from here."""
 
 
-class Incoming(NamedTuple):
+class Incoming(msgspec.Struct, frozen=True):
     """The object is still arriving here, and is forwarded as it comes. `number` identifies its fetch."""
 
     number: int
 
 
-class Redirect(NamedTuple):
+class Redirect(msgspec.Struct, frozen=True):
     """A redirect to another node that has part of the object, or soon will."""
 
     size: int

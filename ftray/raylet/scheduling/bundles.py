@@ -84,7 +84,7 @@ class Reservation(Struct, eq=False):
     preempted: bool = False
 
 
-class BundleRow(NamedTuple):
+class BundleRow(Struct, frozen=True):
     """One reservation, as the status shows it."""
 
     group_id: bytes

@@ -14,7 +14,6 @@ are full.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -30,7 +29,7 @@ UNFIT_MAX = 2
 """An environment that has failed on more nodes, and works on none, is broken itself."""
 
 
-class LeaseTarget(NamedTuple):
+class LeaseTarget(Struct, frozen=True):
     """Effect: the node should grant this many leases in total."""
 
     key: Key

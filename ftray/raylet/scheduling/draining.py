@@ -49,7 +49,7 @@ class Bundles(NamedTuple):
     attempt: int
 
 
-class Primary(NamedTuple):
+class Primary(msgspec.Struct, frozen=True):
     size: int
     copies: Collection[bytes] = ()
     """Nodes that have fetched it."""

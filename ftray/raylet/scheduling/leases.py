@@ -18,8 +18,9 @@ Cost: the end of a client's last lease visits its waiting classes. Other events 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from typing import NamedTuple
 from weakref import WeakValueDictionary
+
+import msgspec
 
 from ftray.base.config import Config
 from ftray.base.wire.placement import AWAITS_ANYTHING, Awaited
@@ -35,7 +36,7 @@ class DemandError(ValueError):
     """A client declared invalid demand. No other client's state is affected."""
 
 
-class Grant(NamedTuple):
+class Grant(msgspec.Struct, frozen=True):
     """A lease for a client; the shell finds a worker of the job for it. `resources` is shared: do not modify."""
 
     client: bytes
@@ -51,7 +52,7 @@ class Grant(NamedTuple):
     """The longest that a backfill lease's one task is expected to take; 0 for an ordinary lease."""
 
 
-class DedicatedGrant(NamedTuple):
+class DedicatedGrant(msgspec.Struct, frozen=True):
     """The lease that `allocate_dedicated` asked for under `token`."""
 
     token: Hashable
@@ -60,7 +61,7 @@ class DedicatedGrant(NamedTuple):
     gpus: tuple[int, ...] = ()
 
 
-class Infeasible(NamedTuple):
+class Infeasible(msgspec.Struct, frozen=True):
     """This node can never grant the client's request."""
 
     client: bytes
@@ -69,14 +70,14 @@ class Infeasible(NamedTuple):
     resources: Mapping[str, float] = {}
 
 
-class DedicatedInfeasible(NamedTuple):
+class DedicatedInfeasible(msgspec.Struct, frozen=True):
     """This node can never grant the request made under `token`."""
 
     token: Hashable
     missing: str
 
 
-class DemandRow(NamedTuple):
+class DemandRow(msgspec.Struct, frozen=True):
     """A row of the status: one class of a client, or one waiting actor (`token` is not None, `want` is 1)."""
 
     client: bytes
@@ -89,7 +90,7 @@ class DemandRow(NamedTuple):
     missing: str
 
 
-class LeaseRow(NamedTuple):
+class LeaseRow(msgspec.Struct, frozen=True):
     """One lease, as the status shows it."""
 
     lease_id: int

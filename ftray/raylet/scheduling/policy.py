@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from ftray.base.config import Config
 from ftray.base.holds import Hold, StallTimeout
@@ -33,7 +35,7 @@ from ftray.raylet.scheduling.resources import NodeResources
 REVIEW_MS: Final = 40
 
 
-class Choice(NamedTuple):
+class Choice(msgspec.Struct, frozen=True):
     waiter: DemandClass | Dedicated
     backfill_ms: float = 0.0
 

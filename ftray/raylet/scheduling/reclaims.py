@@ -15,7 +15,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from ftray.raylet.scheduling.records import DemandClass, Holders, Lease, Shape, Turns
 from ftray.raylet.scheduling.reservations import TURN_MS, Reservation, Reservations
@@ -24,7 +26,7 @@ from ftray.raylet.scheduling.resources import NodeResources
 ASK_PERIOD_MS: Final = 50
 
 
-class Reclaim(NamedTuple):
+class Reclaim(msgspec.Struct, frozen=True):
     """Ask a client for idle leases (`lease_id` is None; `class_id` is an example), or for one lease once it is idle."""
 
     client: bytes

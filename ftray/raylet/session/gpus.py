@@ -13,7 +13,8 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+
+import msgspec
 
 from ftray.raylet.scheduling.devices import listed, visible
 
@@ -32,7 +33,7 @@ AMD_INSTINCT_MODELS = {
 """By PCI device id."""
 
 
-class Gpus(NamedTuple):
+class Gpus(msgspec.Struct, frozen=True):
     """A node's devices, as named in the libraries' environment variables."""
 
     ids: tuple[str, ...] = ()
@@ -65,10 +66,10 @@ def find_gpus(environ: Mapping[str, str], num_gpus: float | None = None, root: s
     if not gpus.ids:
         return gpus
     if gpus.amd:
-        return gpus._replace(model=_amd_model(Path(root)))
+        return msgspec.structs.replace(gpus, model=_amd_model(Path(root)))
     name = _nvidia_name(Path(root))
     alias = next((each for pattern, each in NVIDIA_ALIASES.items() if re.search(pattern, name, re.IGNORECASE)), "")
-    return gpus._replace(model=model_of(name), alias=alias)
+    return msgspec.structs.replace(gpus, model=model_of(name), alias=alias)
 
 
 def _found(environ: Mapping[str, str], num_gpus: float | None, root: Path) -> Gpus:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import signal
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
+
+import msgspec
 
 from ftray.base.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
 from ftray.base.wire.reactor import Reactor, Timer
@@ -25,7 +26,7 @@ MARKS_KEPT = 128
 OnCause = Callable[[DeathCauseRecord | None], None]
 
 
-class _Waiter(NamedTuple):
+class _Waiter(msgspec.Struct, frozen=True):
     callback: OnCause
     timer: Timer
 

@@ -15,8 +15,8 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
+import msgspec
 import trio
 
 from ftray.base import system
@@ -36,14 +36,14 @@ CLOSE_MS = WRITING_END_MS + 1_000
 CLOSE_STEP_MS = 250
 
 
-class ForkServerSpec(NamedTuple):
+class ForkServerSpec(msgspec.Struct, frozen=True):
     arena_fd: int
     log_path: str
     entry: str
     start_type: str
 
 
-class ForkServerProcess(NamedTuple):
+class ForkServerProcess(msgspec.Struct, frozen=True):
     """A running fork server: its process, and our end of the socketpair."""
 
     pid: int

@@ -36,7 +36,10 @@ import sys
 import traceback
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, NoReturn
+
+import msgspec
+from msgspec.structs import replace
 
 from ftray.base import system
 from ftray.base.wire.termination import attach_termination_flags, termination_flags
@@ -88,7 +91,7 @@ ENDING = "ftray:ending"
 """The process name of a worker that has begun to exit."""
 
 
-class _Ending(NamedTuple):
+class _Ending(msgspec.Struct, frozen=True):
     """Deadlines by `time.monotonic`."""
 
     begin_s: float
@@ -338,12 +341,12 @@ class ForkServer:
 def _extend_or_kill(pid: int, ending: _Ending, now_s: float) -> _Ending:
     """For a worker that runs its exit functions."""
     if now_s <= ending.end_s:
-        return ending if ending.written is not None else ending._replace(written=_written(pid))
+        return ending if ending.written is not None else replace(ending, written=_written(pid))
     latest_s = ending.begin_s + (WRITING_END_MS - BEGIN_MS) / 1000
     if now_s < latest_s and (written := _written(pid)) != (ending.written or ""):
-        return ending._replace(end_s=min(now_s + END_MS / 1000, latest_s), written=written)
+        return replace(ending, end_s=min(now_s + END_MS / 1000, latest_s), written=written)
     _kill_group(pid)
-    return ending._replace(is_cut_off=True)
+    return replace(ending, is_cut_off=True)
 
 
 def _written(pid: int) -> str:

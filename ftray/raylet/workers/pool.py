@@ -38,7 +38,6 @@ import enum
 import math
 from collections import Counter
 from collections.abc import Collection, Hashable
-from typing import NamedTuple
 
 import msgspec
 
@@ -100,7 +99,7 @@ class Worker(msgspec.Struct, eq=False):
         return self.libraries is Libraries.PRELOADED and not self.is_used
 
 
-class Request(NamedTuple):
+class Request(msgspec.Struct, frozen=True):
     """A request for a worker of a job and environment, other than those in `excluded`."""
 
     token: Hashable
@@ -200,7 +199,7 @@ class WorkerPool:
         """Makes these requests take ordinary workers from now on."""
         for token in tokens:
             old = self._requests[token]
-            request = self._requests[token] = old._replace(preload=None, barred=barred or old.barred)
+            request = self._requests[token] = msgspec.structs.replace(old, preload=None, barred=barred or old.barred)
             if request.python:
                 self._launch_requests[token] = request
             else:

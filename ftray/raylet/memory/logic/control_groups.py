@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+
+import msgspec
 
 from ftray.raylet.memory.logic.victims import Usage
 
@@ -36,7 +37,7 @@ DROPPABLE = {
 descendants."""
 
 
-class Group(NamedTuple):
+class Group(msgspec.Struct, frozen=True):
     """A control group that contains the process, directly or indirectly."""
 
     directory: str

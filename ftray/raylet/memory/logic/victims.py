@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+import msgspec
+
 MIB = 1 << 20
 GIB = 1 << 30
 IDLE_BYTES_MIN = 128 << 20
@@ -35,7 +37,7 @@ GROWTH_BYTES_PER_MS = 8 * MIB
 POLL_MS_MIN = 10.0
 
 
-class Candidate(NamedTuple):
+class Candidate(msgspec.Struct, frozen=True):
     """A worker process that the monitor could kill."""
 
     worker_id: bytes
@@ -51,7 +53,7 @@ class Candidate(NamedTuple):
     """Other processes would lose objects if it died."""
 
 
-class Usage(NamedTuple):
+class Usage(msgspec.Struct, frozen=True):
     """Memory in use and its limit, in bytes; `where` names the scope of the limit."""
 
     used_bytes: int
