@@ -95,7 +95,7 @@ __all__ = ["__version__", *_WHERE]
 def __getattr__(name: str) -> Any:
     where = _WHERE.get(name)
     if where is not None:
-        from ftray.api.importing import load
+        from ftray.base.importing import load
 
         value = getattr(load(where), name)
         globals()[name] = value

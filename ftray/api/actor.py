@@ -34,8 +34,6 @@ from ftray.api.calls.options import (
 from ftray.api.calls.placing import is_placed, placing_of
 from ftray.api.calls.redefinitions import Watch, watch_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
-from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.api.cluster.restarts import free_actor_name, warn_if_from_earlier_start
 from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
@@ -44,6 +42,7 @@ from ftray.base.ids import GROUP_ID_BYTES, INDEX0
 from ftray.base.serialization.codec import NONE_PICKLED
 from ftray.base.wire.messages import ActorCreation
 from ftray.base.wire.placement import Where
+from ftray.driver.restarts import free_actor_name, warn_if_from_earlier_start
 from ftray.exceptions import (
     ActorDiedError,
     ActorExit,
@@ -58,6 +57,7 @@ from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.outbox import ActorOptions

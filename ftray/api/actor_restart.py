@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from ftray import runtime_env
 from ftray.api.actor import ActorClass, ActorHandle
 from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts, check_groups
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import get_core
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation
@@ -26,6 +25,7 @@ from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
 from ftray.gcs.state.namespaces import CREATIONS, HANDLES
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import check_current
 from ftray.owner.tasks.actor_calls import DEAD
 

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
-from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.entry import get_core, running_core
 from ftray.base.ids import (
     BUNDLE,
@@ -34,6 +33,7 @@ from ftray.exceptions import FtrayError, also
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.owner.shell.core import Core, core_or_none
+from ftray.owner.shell.gcs_queries import node_rows
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.runtime_env import RuntimeEnv, decode, encode, without_hooks
 from ftray.worker.execution.gpus import accelerator_ids

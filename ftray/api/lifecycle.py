@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 
-from ftray.api.importing import load
+from ftray.base.importing import load
 from ftray.base.portability.platforms import require_linux
 from ftray.driver import init_types
 from ftray.raylet.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Any
 
-    from ftray.api.display.trace_files import TraceFiles
     from ftray.api.job_config import JobConfig
     from ftray.api.logging_config import LoggingConfig
+    from ftray.driver.trace_files import TraceFiles
     from ftray.owner.shell.core import Core
 
 START_TIMEOUT_S = 30.0
@@ -407,7 +407,7 @@ def _prepare_for_user() -> None:
         _former_hook, sys.excepthook = sys.excepthook, _show_uncaught
     get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
     if get_shell is not None and (shell := get_shell()) is not None:
-        load("ftray.driver.notebooks").attach(shell)
+        load("ftray.api.notebooks").attach(shell)
 
 
 def _show_uncaught(kind: type[BaseException], error: BaseException, tb: TracebackType | None) -> None:
@@ -516,7 +516,15 @@ def _begin(
         info = _ready(_node, None if own_cluster else address) if _node is not None else dict(found or {})
         traced = _trace_files(trace, info["session_dir"])
         core, printer = joining.join(
-            info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, own_cluster, traced, checkpoint_dir
+            info,
+            namespace,
+            log_to_driver,
+            REGISTER_TIMEOUT_S,
+            runtime_env,
+            own_cluster,
+            traced,
+            checkpoint_dir,
+            begin_checkpoints,
         )
     except BaseException:
         node, _node = _node, None
@@ -599,7 +607,7 @@ def _reject_node_options(address: str | None, new_node: Mapping[str, Any]) -> No
 def _trace_files(trace: bool | str, session_dir: str) -> TraceFiles | None:
     if not trace:
         return None
-    from ftray.api.display.trace_files import TraceFiles
+    from ftray.driver.trace_files import TraceFiles
 
     default = os.path.join(session_dir, "logs", f"trace-{os.getpid()}")
     return TraceFiles(trace if isinstance(trace, str) else default)
@@ -699,6 +707,13 @@ def _find(address: str) -> dict[str, Any] | None:
 
         info["token"] = checked_token(info["session_dir"])
     return info
+
+
+def begin_checkpoints(core: Core, location: str) -> None:
+    """Gives a joining driver's job its checkpoint directory. Jobs without one do not import checkpoints."""
+    from ftray.api.checkpoints.functions import begin
+
+    begin(core, location)
 
 
 def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = True) -> None:

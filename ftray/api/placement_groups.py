@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ftray.api.cluster.gcs_queries import ask_gcs
-from ftray.api.cluster.restarts import free_group_name
 from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
 from ftray.base import system
@@ -18,6 +16,7 @@ from ftray.base.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, gro
 from ftray.base.serialization.codec import serialize
 from ftray.base.wire.placement import LabelRule
 from ftray.driver.init_types import warn_ignored
+from ftray.driver.restarts import free_group_name
 from ftray.exceptions import (
     FtrayError,
     GetTimeoutError,
@@ -32,6 +31,7 @@ from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.raylet.scheduling.resources import MEMORY, ResourceSet, whole_bytes
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.api.strategies import rules_of_selector
 from ftray.autoscaler.records import REQUEST_KEY, RequestedBundle, ResourceRequest, encode
@@ -13,6 +12,7 @@ from ftray.base.wire.placement import LabelRule
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import AUTOSCALER
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.raylet.scheduling.resources import parse_resources
 
 SHAPES_MAX = 1_000

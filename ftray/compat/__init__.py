@@ -47,7 +47,7 @@ def install() -> None:
             finder.install()
         os.environ.update(child_variables(os.environ))
     if "ftray.owner.shell.core" in sys.modules:
-        from ftray.driver.setup_hooks import extend_running_job
+        from ftray.compat.setup_hooks import extend_running_job
 
         extend_running_job()
 

@@ -8,11 +8,9 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftray.api.display.output import OutputPrinter
-from ftray.api.display.trace_files import TraceFiles
 from ftray.base import system
 from ftray.base.config import Config
 from ftray.base.ids import driver_prefix
@@ -32,6 +30,8 @@ from ftray.base.wire.text import shown
 from ftray.base.wire.tls_setting import tls_dir_of
 from ftray.base.wire.tokens import VIEWER_REFUSAL, is_viewer_text
 from ftray.driver.job_outcome import job_failed, log_cost, log_kept_files
+from ftray.driver.output import OutputPrinter
+from ftray.driver.trace_files import TraceFiles
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -66,10 +66,12 @@ def join(
     own_node: bool = True,
     trace: TraceFiles | None = None,
     checkpoint_dir: str = "",
+    begin_checkpoints: Callable[[Core, str], None] | None = None,
 ) -> tuple[Core, OutputPrinter | None]:
     """Connects this process as a driver to the node that `info` describes.
 
-    `own_node` means that this process started the node, which inherited its environment variables. Raises
+    `own_node` means that this process started the node, which inherited its environment variables. A
+    `checkpoint_dir` is passed to `begin_checkpoints` before the job's environment is set. Raises
     AuthenticationError, ClusterNotFoundError, GcsUnavailableError, FtrayError, and for `runtime_env` the errors of
     `packaging.pack_environment`.
     """
@@ -147,10 +149,8 @@ def join(
             log_delivery.install()
         interrupts.install(core.runtime.run_in_loop, core.runtime.inside)
         core.runtime.start_loop(PlainLoop(core.runtime.reactor))
-        if checkpoint_dir:
-            from ftray.api.checkpoints.functions import begin
-
-            begin(core, checkpoint_dir)
+        if checkpoint_dir and begin_checkpoints is not None:
+            begin_checkpoints(core, checkpoint_dir)
         if submitted is not None:
             runtime_env = submitted.attach(core, runtime_env, default_namespace)
             if checkpoint_dir:

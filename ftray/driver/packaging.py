@@ -24,7 +24,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.base.ids import content_hash
 from ftray.base.requirements import absolute_paths, is_archive, sent_files, sent_name
@@ -35,6 +34,7 @@ from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES, Namespace
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.tasks.records import FunctionInfo
 from ftray.raylet.runtime_envs.packages import (
     CHUNK_BYTES,

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ftray.api.cluster.restarts import Restart, record_restart
 from ftray.base.requirements import hide_credentials
+from ftray.driver.restarts import Restart, record_restart
 from ftray.gcs.state.commands import JobKvPut, KvPut
 from ftray.gcs.state.namespaces import JOB_SUBMISSIONS, JOB_SUPERVISORS
 from ftray.operations.admin.job_records import Driver

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.base.wire.placement import SCALE_DOWN, is_driver_node
 from ftray.exceptions import CopiesUnavailableError
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 
 POLL_S = 0.02
 POLLS_MAX = 250

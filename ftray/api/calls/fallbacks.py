@@ -11,10 +11,10 @@ from typing import Any
 
 from ftray.api.calls.options import resource_needs
 from ftray.api.calls.placing import fallback_selectors
-from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.strategies import rules_of_selector
 from ftray.base.wire.placement import Where, is_driver_node, labels_of
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import node_rows
 
 
 def with_fallback(core: Core, options: Mapping[str, Any], default_cpus: float) -> Mapping[str, Any]:

@@ -12,7 +12,6 @@ from zlib import crc32
 import msgspec
 
 from ftray.api.calls.progress_arguments import ProgressArguments
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.base.wire.peer_messages import PeerQuery
 from ftray.base.wire.process_endpoints import ProcessEndpoint, driver_socket, format_process_endpoint
@@ -31,6 +30,7 @@ from ftray.base.wire.progress_queries import (
 from ftray.exceptions import ProgressError
 from ftray.gcs.state.tables import JobState
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.progress_values import Values, in_parts

@@ -14,9 +14,9 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftray.api.cluster.restarts import Restart, read_restart
 from ftray.base import system
 from ftray.base.ids import PREFIX_BYTES
+from ftray.driver.restarts import Restart, read_restart
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code

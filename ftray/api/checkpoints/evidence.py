@@ -20,7 +20,6 @@ from ftray.api.actor_handles import ActorHandle, ActorMethod
 from ftray.api.calls.options import resource_needs
 from ftray.api.calls.placing import is_placed, placing_of
 from ftray.api.calls.typed import Runs
-from ftray.api.cluster.gcs_queries import ask_gcs, node_rows
 from ftray.api.strategies import Bundles, NodeAffinitySchedulingStrategy
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
@@ -38,6 +37,7 @@ from ftray.features.checkpoints.watching import ACTOR
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
 from ftray.owner.shell.core import Core, get_core
+from ftray.owner.shell.gcs_queries import ask_gcs, node_rows
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.runtime_env import HOOK_URI, RuntimeEnv, decode, merge
 

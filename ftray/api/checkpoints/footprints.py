@@ -12,7 +12,6 @@ import msgspec
 
 from ftray.api.calls.actor_facts import HandleFacts
 from ftray.api.checkpoints.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.features.checkpoints.footprints.checks import FootprintChecks, has_uploads
 from ftray.features.checkpoints.footprints.contents import status_of
@@ -23,6 +22,7 @@ from ftray.features.checkpoints.session import checkpoints_of
 from ftray.gcs.state.namespaces import ACTOR_RESTORES
 from ftray.gcs.state.tables import ActorState
 from ftray.owner.shell.core import Core, get_core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.tasks.records import TaskRecord
 
 ACTORS_MAX = 10_000

@@ -31,7 +31,6 @@ from ftray.api.checkpoints.evidence import (
 )
 from ftray.api.checkpoints.footprints import checks_for, examine_files, on_actor_call
 from ftray.api.checkpoints.function_keys import Code, first_hasher, hash_arguments
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.codec import Serialized, serialize
@@ -58,6 +57,7 @@ from ftray.features.checkpoints.watching import Note
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
 from ftray.owner.shell.core import Core, core_or_none, get_core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.interrupts import interruptible

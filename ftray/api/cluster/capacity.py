@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import nodes
 from ftray.api.entry import running_core
 from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
+from ftray.owner.shell.gcs_queries import ask_gcs
 
 
 def reachable_cpus() -> float:

@@ -1,1 +1,1 @@
-"""What a driver shows to its user: the output of workers, progress, tracebacks and traces."""
+"""What a driver shows to its user: progress and tracebacks."""

@@ -18,10 +18,10 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ftray.api.display.output import OutputPrinter
 from ftray.api.display.progress_views import Figures, View, make_view
 from ftray.base import system
 from ftray.base.wire.threads import start_thread
+from ftray.driver.output import OutputPrinter
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef

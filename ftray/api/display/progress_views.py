@@ -14,9 +14,9 @@ import os
 import sys
 from typing import Any, NamedTuple
 
-from ftray.api.display.output import OutputPrinter, columns_of
-from ftray.api.display.screen import OutputLine
 from ftray.base.wire.text import colours_wanted
+from ftray.driver.output import OutputPrinter, columns_of
+from ftray.driver.screen import OutputLine
 
 LINE_PERIOD_S = 10.0
 BAR_COLUMNS_MIN = 5

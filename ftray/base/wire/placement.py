@@ -25,6 +25,17 @@ LAUNCH_LABEL, TYPE_LABEL = "ftray.io/launch-id", "ftray.io/node-type"
 """Labels of every node that the autoscaler has launched."""
 SCALE_DOWN = "autoscaler: "
 """Starts the reason of each drain that the autoscaler asks for. It is stored, so it cannot change."""
+DEVICE_VARIABLES = {
+    "TPU": "TPU_VISIBLE_CHIPS",
+    "neuron_cores": "NEURON_RT_VISIBLE_CORES",
+    "HPU": "HABANA_VISIBLE_MODULES",
+    "NPU": "ASCEND_RT_VISIBLE_DEVICES",
+    "TTNPU": "TT_VISIBLE_DEVICES",
+    "RBLN": "RBLN_DEVICES",
+    "MBLT": "QBRUNTIME_VISIBLE_DEVICES",
+    "FURIOSA": "FURIOSA_DEVICES",
+}
+"""For each kind of numbered accelerator but GPUs, the variable that limits its libraries to some devices."""
 
 
 def is_driver_node(labels: Mapping[str, str]) -> bool:

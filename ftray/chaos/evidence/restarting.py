@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from ftray.api.cluster.restarts import Restart, record_restart
 from ftray.chaos.verdicts.facts import Fact
 from ftray.driver import joining
+from ftray.driver.restarts import Restart, record_restart
 
 
 def continue_job(facts: Iterable[Fact]) -> None:

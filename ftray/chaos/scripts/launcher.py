@@ -69,7 +69,7 @@ def _end_at_init(path: str) -> None:
 
 
 def _divert_prints(paths: Mapping[int, str]) -> None:
-    from ftray.api.display import output
+    from ftray.driver import output
 
     write = output.write
 

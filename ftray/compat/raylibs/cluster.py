@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import ftray
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.autoscaler.records import SPEC_KEY, TYPE_LABEL, StoredSpec, decode
 from ftray.autoscaler.spec import ClusterSpec
@@ -21,6 +20,7 @@ from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.waiting import Answer, block
 
 QUERY_TIMEOUT_S = 2.0

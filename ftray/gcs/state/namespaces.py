@@ -209,7 +209,7 @@ JOB_SUPERVISORS = _declare(
 JOB_RESTARTS = _declare(
     "job-restarts-v1",
     key="job id of a restarted driver",
-    value="`api.cluster.restarts.Restart`",
+    value="`driver.restarts.Restart`",
     lifetime=Lifetime.JOB,
     restore=Restore.WITH_JOB,
 )

@@ -14,19 +14,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ftray.base.ids import group_resource, plain_resource
+from ftray.base.wire.placement import DEVICE_VARIABLES
 from ftray.raylet.scheduling.devices import ONE, Devices, Share, listed, numbers
 
-VARIABLES: Final = {
-    "TPU": "TPU_VISIBLE_CHIPS",
-    "neuron_cores": "NEURON_RT_VISIBLE_CORES",
-    "HPU": "HABANA_VISIBLE_MODULES",
-    "NPU": "ASCEND_RT_VISIBLE_DEVICES",
-    "TTNPU": "TT_VISIBLE_DEVICES",
-    "RBLN": "RBLN_DEVICES",
-    "MBLT": "QBRUNTIME_VISIBLE_DEVICES",
-    "FURIOSA": "FURIOSA_DEVICES",
-}
-"""Resource -> the variable that limits its libraries to some devices."""
 DEVICES_MAX: Final = 4_096
 """A larger amount is not a number of devices, and stays a plain resource."""
 _TPU_BOUNDS: Final = {1: "1,1,1", 2: "1,2,1"}
@@ -42,7 +32,7 @@ class Accelerators:
     __slots__ = ("_bundles", "_pools", "_shares", "kinds")
 
     def __init__(self, total: Mapping[str, int]) -> None:
-        self.kinds = tuple(kind for kind in VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE)
+        self.kinds = tuple(kind for kind in DEVICE_VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE)
         self._pools = {kind: Devices.counted(total[kind]) for kind in self.kinds}
         """The pools of devices, by the name of the resource: the node's, or that for any bundle of a group."""
         self._bundles: dict[str, tuple[int, ...]] = {}
@@ -93,7 +83,7 @@ def device_ids(resources: Mapping[str, float], environ: Mapping[str, str]) -> di
     Raises ValueError if a variable lists too few.
     """
     found = {}
-    for kind, variable in VARIABLES.items():
+    for kind, variable in DEVICE_VARIABLES.items():
         count = math.ceil(resources.get(kind, 0))
         if 0 < count <= DEVICES_MAX:
             ids = _expanded(listed(environ[variable])) if environ.get(variable) else list(map(str, range(count)))
@@ -119,7 +109,7 @@ def _expanded(items: Sequence[str]) -> list[str]:
 
 def variables_of(kind: str, ids: Sequence[str], on_node: int) -> dict[str, str]:
     """The environment variables that expose only these devices of the `on_node` that there are."""
-    variables = {VARIABLES[kind]: ",".join(f"npu:{each}" if kind == "FURIOSA" else each for each in ids)}
+    variables = {DEVICE_VARIABLES[kind]: ",".join(f"npu:{each}" if kind == "FURIOSA" else each for each in ids)}
     if kind == "TPU" and len(ids) in _TPU_BOUNDS and len(ids) < on_node:
         variables |= {"TPU_CHIPS_PER_HOST_BOUNDS": _TPU_BOUNDS[len(ids)], "TPU_HOST_BOUNDS": "1,1,1"}
     return variables

@@ -69,7 +69,7 @@ LATER_MS = 500
 LATER = (
     "asyncio",
     "concurrent.futures",
-    "ftray.api.importing",
+    "ftray.base.importing",
     "ftray.api.objects",
     "ftray.api.remote_function",
     "ftray.api.actor",

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from ftray.base import system
 from ftray.base.pickled_names import stable_name
-from ftray.raylet.scheduling.accelerators import VARIABLES
+from ftray.base.wire.placement import DEVICE_VARIABLES
 from ftray.runtime_env import HOOKS_VARIABLE, decode
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def set_visible_gpus(message: WorkerAssigned) -> None:
         os.environ.update({name: x for name, x in message.gpu_variables.items() if _may_set(environ, name)})
     for kind, (ids, variables) in message.accelerators.items():
         # Several of their libraries refuse an empty list, so a worker without such devices keeps the node's value.
-        if ids and _may_set(environ, VARIABLES[kind]):
+        if ids and _may_set(environ, DEVICE_VARIABLES[kind]):
             os.environ.update(variables)
 
 
@@ -72,7 +72,7 @@ class AcceleratorIds(dict[str, list[str]]):
     """Device ids by resource. A kind of accelerator that the node lacks has no entry, and reads as empty."""
 
     def __missing__(self, kind: str) -> list[str]:
-        if kind not in VARIABLES:
+        if kind not in DEVICE_VARIABLES:
             raise KeyError(kind)
         return []
 

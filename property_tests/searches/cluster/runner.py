@@ -26,6 +26,7 @@ from chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, 
 from chaos.programs.billing import repeated_part
 from chaos.programs.records import ProgressEvent
 from chaos.programs.steps import Call
+from ftray.api.lifecycle import begin_checkpoints
 from ftray.base import system
 from ftray.base.config import Config
 from ftray.chaos.faults import Fault
@@ -202,7 +203,14 @@ class World:
         node = self.cluster.home.node
         assert node is not None
         ready = {**node.ready(), "token": TOKEN}
-        core, _ = joining.join(ready, "simulated", True, START_MS / 1000.0, checkpoint_dir=self._checkpoint_dir)
+        core, _ = joining.join(
+            ready,
+            "simulated",
+            True,
+            START_MS / 1000.0,
+            checkpoint_dir=self._checkpoint_dir,
+            begin_checkpoints=begin_checkpoints,
+        )
         return core
 
     def _drive(self, driver: Callable[[], object], finished: Flag, may_leave: Flag) -> None:

@@ -21,12 +21,12 @@ from support.processes import check_drained, freeze, pushed, wait_for_file, wait
 
 import ftray
 from ftray import exceptions
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import ask_raylet
 from ftray.base.wire.messages import RecallTasks
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
 from ftray.owner.shell.core import get_core
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.worker.assembly import introspector
 
 MB = 1 << 20

@@ -24,9 +24,9 @@ from support.simulated.durable_actors import (
 from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
-from ftray.api.cluster.restarts import Restart, record_restart
 from ftray.base import system
 from ftray.driver import joining
+from ftray.driver.restarts import Restart, record_restart
 from ftray.exceptions import IdempotencyKeyError
 from ftray.owner.shell.core import get_core
 from ftray.util.queue import Queue

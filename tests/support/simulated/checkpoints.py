@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import ftray
+from ftray.api.lifecycle import begin_checkpoints
 from ftray.base import system
 from ftray.driver import joining
 from ftray.owner.shell.core import get_core
@@ -20,7 +21,7 @@ def restart(cluster, location=FOLDER):
     """Ends the driver's job, and begins another."""
     joining.leave(get_core(), node_ends=False)
     info = {**cluster.world.cluster.home.node.ready(), "token": TOKEN}
-    joining.join(info, "simulated", True, 10.0, checkpoint_dir=location)
+    joining.join(info, "simulated", True, 10.0, checkpoint_dir=location, begin_checkpoints=begin_checkpoints)
 
 
 def note(path, word):

@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 import weakref
-from ftray.api.importing import load
+from ftray.base.importing import load
 
 class Model:
     def __init__(self):

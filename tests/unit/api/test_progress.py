@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.api.display.progress_views import Figures
-from ftray.api.display.screen import ERASE_LINE, OutputLine, Screen
+from ftray.driver.screen import ERASE_LINE, OutputLine, Screen
 
 
 @pytest.mark.parametrize(

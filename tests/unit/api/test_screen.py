@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ftray.api.display.output import fold
-from ftray.api.display.screen import ERASE_LINE, PALETTE, PLAIN, OutputLine, Screen, cut
+from ftray.driver.output import fold
+from ftray.driver.screen import ERASE_LINE, PALETTE, PLAIN, OutputLine, Screen, cut
 
 
 def lines(*label: tuple[int, int, str]) -> Iterable[OutputLine]:

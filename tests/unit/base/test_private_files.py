@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ftray.api.display.trace_files import TraceFiles
+from ftray.driver.trace_files import TraceFiles
 from ftray.features.checkpoints.storage import Folder
 
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftray.api.display.output import OutputPrinter
 from ftray.base.wire.messages import LogLines
 from ftray.compat.ray_only._private import ray_logging
+from ftray.driver.output import OutputPrinter
 
 
 def test_output_ends_when_the_printer_is_removed(

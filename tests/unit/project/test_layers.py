@@ -60,7 +60,6 @@ LAYERS = [
     "chaos",
     "suites",
     "sim",
-    "perf",
     "cli",
     "compat.ray_only.scripts",
 ]
@@ -78,9 +77,6 @@ EXCEPTIONS: list[tuple[str, str]] = [
     ("owner", "features"),
     ("owner", "worker"),
     ("worker", "features"),
-    ("worker", "raylet.scheduling.accelerators"),
-    ("driver", "api"),
-    ("operations.client.program", "api"),
 ]
 """Pairs of an importer and what it may import although that lies above it."""
 
@@ -278,7 +274,7 @@ def test_no_module_is_part_of_an_import_cycle() -> None:
 
 def test_the_top_has_at_most_18_packages_and_only_public_modules() -> None:
     packages = {path.parent.name for path in ROOT.glob("ftray/*/__init__.py")}
-    assert len(packages - {"perf"}) <= 18
+    assert len(packages) <= 18
     assert packages <= set(LAYERS)
     assert {path.stem for path in ROOT.glob("ftray/*.py")} == {"__init__", *PUBLIC_MODULES}
 

@@ -96,7 +96,7 @@ NOT_SIMULATED = {
         "raylet/leasing/preloading.py",
     ),
     "debugging tools": (
-        "api/display/trace_files.py",
+        "driver/trace_files.py",
         "raylet/session/log_folder.py",
         "raylet/admin/stacks.py",
         "worker/diagnostics/debugging.py",
@@ -120,7 +120,7 @@ ALLOWED = {
     "api/timeline.py": {"open"},  # the user's own file
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
     "features/durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
-    "api/display/output.py": {"os.get_terminal_size"},  # only for a real terminal
+    "driver/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "raylet/session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "operations/node/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from ftray.api.display.output import OutputPrinter
 from ftray.base import system
 from ftray.base.wire.messages import LogLines
+from ftray.driver.output import OutputPrinter
 from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.threads import until_started
 from ftray.worker.execution.shutdown import Shutdown

@@ -10,12 +10,12 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from ftray.api.display.output import OutputPrinter
 from ftray.base.ids import driver_prefix, task_id_of
 from ftray.base.serialization.codec import set_default_ref_loader
 from ftray.base.serialization.errors import load_task_error
 from ftray.driver import joining
 from ftray.driver.job_outcome import job_failed
+from ftray.driver.output import OutputPrinter
 from ftray.exceptions import ClientDisconnectedError, FtrayError
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.arguments import ClientArguments

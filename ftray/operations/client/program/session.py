@@ -10,8 +10,8 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ftray.api.importing import load
 from ftray.base.config import config_from
+from ftray.base.importing import load
 from ftray.base.wire.text import shown
 from ftray.operations.client.transport.admission import Program
 from ftray.operations.client.transport.dialling import Dialler

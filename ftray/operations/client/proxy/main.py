@@ -16,9 +16,9 @@ import sys
 
 import msgspec
 
-from ftray.api.importing import load
 from ftray.api.lifecycle import REGISTER_TIMEOUT_S
 from ftray.base import system
+from ftray.base.importing import load
 from ftray.base.wire.keyring import Keyring
 from ftray.base.wire.paths import received
 from ftray.base.wire.text import shown

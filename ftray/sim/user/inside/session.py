@@ -90,7 +90,13 @@ class Sessions:
         checkpoint_dir = checkpoint_dir and self._directory(checkpoint_dir)
         info = {**node.ready(), "token": TOKEN}
         core, printer = joining.join(
-            info, namespace, log_to_driver, lifecycle.REGISTER_TIMEOUT_S, runtime_env, checkpoint_dir=checkpoint_dir
+            info,
+            namespace,
+            log_to_driver,
+            lifecycle.REGISTER_TIMEOUT_S,
+            runtime_env,
+            checkpoint_dir=checkpoint_dir,
+            begin_checkpoints=lifecycle.begin_checkpoints,
         )
         session = lifecycle._session = lifecycle.Session(core, info, printer)
         system.at_exit(lifecycle.shutdown)

@@ -14,12 +14,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.base import system
 from ftray.gcs.state.commands import JobKvPut, KillActor, RemoveGroup
 from ftray.gcs.state.namespaces import JOB_RESTARTS, REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code, GroupRecord
 from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import ask_gcs
 
 log = logging.getLogger("ftray.worker")
 

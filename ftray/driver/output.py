@@ -12,11 +12,11 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ftray.api.display.screen import OutputLine, Screen
 from ftray.base import system
 from ftray.base.wire.messages import LogLines
 from ftray.base.wire.text import colours_wanted
 from ftray.base.wire.threads import start_thread
+from ftray.driver.screen import OutputLine, Screen
 
 FOLD_MIN = 4
 """A line is deduplicated if this many workers print it in one batch."""

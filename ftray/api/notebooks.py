@@ -16,10 +16,10 @@ from typing import Any
 
 from ftray.api.calls.redefinitions import begin_cell
 from ftray.api.display.tracebacks import format_uncaught, is_shortened
+from ftray.api.reloading import EditedModules, use_edited_code
 from ftray.base import system
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.driver.project_sending import project_has_grown
-from ftray.driver.reloading import EditedModules, use_edited_code
 from ftray.driver.unfinished_work import describe
 from ftray.exceptions import FtrayError
 from ftray.owner.shell.core import Core, core_or_none
