@@ -15,9 +15,9 @@ from chaos.programs.steps import Actor, Call
 from chaos.programs.strategies import programs
 from ftray.base.user_input.files import Document
 from ftray.chaos.faults import INVOLVED, Fault
-from ftray.sim.cluster.layout import Layout
 from property_tests.searches.cluster import scenario_files
 from property_tests.searches.cluster.fault_drawing import GROUPS
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Scenario
 

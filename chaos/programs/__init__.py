@@ -24,13 +24,11 @@ from chaos.programs.drawing import (
 from chaos.programs.oracle import expected_values
 from chaos.programs.probe import Probe, Reporter, run_program
 from chaos.programs.progress import judge_progress
-from chaos.programs.records import Outcome, Run, Violation
+from chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from chaos.programs.rendering import render
 from chaos.programs.shrinking import shrink
-from chaos.programs.steps import Program
+from chaos.programs.steps import Program, Shape
 from chaos.programs.verdict import judge, judge_resumed
-from ftray.sim.cluster.layout import Shape
-from ftray.sim.cluster.summary import FaultSummary
 
 __all__ = [
     "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "with_hungry_tasks",

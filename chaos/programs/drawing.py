@@ -17,9 +17,8 @@ from msgspec.structs import replace
 
 from chaos.programs import steps as s
 from chaos.programs.moves import Drawer, Ref, Swarm
-from chaos.programs.steps import ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Step
+from chaos.programs.steps import ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Shape, Step
 from chaos.programs.transfer_moves import TransferDrawer
-from ftray.sim.cluster.layout import Shape
 
 if TYPE_CHECKING:
     from random import Random

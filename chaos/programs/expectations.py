@@ -15,10 +15,9 @@ from typing import NamedTuple
 
 from chaos.programs import steps as s
 from chaos.programs.oracle import item_ranges
-from chaos.programs.records import Run
+from chaos.programs.records import FaultSummary, Run
 from chaos.programs.steps import ALWAYS, BOXES, Program, Step, is_box
 from ftray.base.config import Config
-from ftray.sim.cluster.summary import FaultSummary
 
 DEFAULT_RETRIES = Config().task_max_retries
 OOM_RETRIES = Config().task_oom_retries

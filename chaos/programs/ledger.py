@@ -20,9 +20,8 @@ from chaos.programs.expectations import (
     OWNER_DIED,
     Expectations,
 )
-from chaos.programs.records import Outcome, Statement, Violation
+from chaos.programs.records import FaultSummary, Outcome, Statement, Violation
 from chaos.programs.steps import Account, Audit, Collect, Inspect, Kill, Program, Step, Transfer
-from ftray.sim.cluster.summary import FaultSummary
 
 Reading = Transfer | Collect | Inspect | Audit
 Problems = Iterator[tuple[str, str]]

@@ -26,8 +26,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from chaos.programs import steps as s
-from chaos.programs.steps import ALWAYS, BOXES, ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Step, is_box
-from ftray.sim.cluster.layout import Shape
+from chaos.programs.steps import ALWAYS, BOXES, ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Shape, Step, is_box
 
 if TYPE_CHECKING:
     from random import Random

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from chaos.programs.records import ProgressEvent, Violation
-from ftray.sim.cluster.summary import FaultSummary
+from chaos.programs.records import FaultSummary, ProgressEvent, Violation
 
 
 def judge_progress(events: Sequence[ProgressEvent], faults: FaultSummary) -> list[Violation]:

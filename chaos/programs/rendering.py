@@ -13,9 +13,8 @@ from chaos.programs import steps as s
 from chaos.programs.expectations import Expectations
 from chaos.programs.ledger import is_reading
 from chaos.programs.oracle import expected_values, item_ranges
-from chaos.programs.records import balances_text
+from chaos.programs.records import FaultSummary, balances_text
 from chaos.programs.steps import BOXES, CONCURRENCY_GROUPS, ENDLESS, Program, Step, is_box
-from ftray.sim.cluster.summary import FaultSummary
 
 THREADS = 3
 _CLASS_NAMES = {"plain": "Actor", "threaded": "Actor", "async": "AsyncActor", "trio": "TrioActor"}

@@ -16,8 +16,7 @@ from msgspec.structs import replace
 
 from chaos.programs import expectations as e
 from chaos.programs import steps as s
-from chaos.programs.records import Outcome, Violation
-from ftray.sim.cluster.summary import FaultSummary
+from chaos.programs.records import FaultSummary, Outcome, Violation
 
 if TYPE_CHECKING:
     from random import Random

@@ -17,12 +17,11 @@ from typing import ClassVar, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ftray.sim.cluster.layout import Shape
-
 ALWAYS = 1_000_000
 """`Call.fails` of a call that raises in every attempt."""
 ENDLESS = -1
 """`Call.count` of a generator that never ends."""
+REMOTE_AMOUNT = 1_000.0
 SIZE_MIN = 16
 
 Kind = Literal[
@@ -73,6 +72,36 @@ Receipts = Literal["drop", "wait", "keep"]
 Wrap = Literal["none", "list", "put"]
 """A reference is passed as it is, inside a list, or inside a list that has been put."""
 Maker = Literal["task", "actor", "generator"]
+
+
+class Shape(msgspec.Struct, frozen=True, kw_only=True):
+    """What the cluster offers. A node that is lost must be replaced by one with the same resources."""
+
+    nodes: int = 3
+    """Nodes besides the driver's, which must not be lost."""
+    cpus: int = 2
+    """The CPUs of each node besides the driver's."""
+    driver_cpus: int = 0
+    store_bytes: int = 64 << 20
+    remote: str = "remote"
+    """A custom resource of every node but the driver's; empty if there is none."""
+    scarce: str = "scarce"
+    """A custom resource of which the whole cluster has one unit, on node 0; empty if there is none."""
+    inline_bytes: int = 100 * 1024
+    """The setting `inline_bytes_max`."""
+    lineage_bytes: int = 0
+    """The setting `lineage_bytes_max` if it is so small that lineage may be evicted, else 0."""
+    calls: int = 20
+    """The approximate number of remote calls in a program."""
+    durable: bool = False
+    """Programs use `copies`, `timeout_s`, durable actors and queues, and more references escape from their owners."""
+    checkpoints: bool = False
+    """The driver has a `checkpoint_dir`."""
+
+    def resources_of(self, node: int) -> dict[str, float]:
+        """The custom resources of a node, counted from 0 without the driver's."""
+        resources = {self.remote: REMOTE_AMOUNT} if self.remote else {}
+        return {**resources, self.scarce: 1.0} if self.scarce and node == 0 else resources
 
 
 class Arg(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from chaos.programs.drawing import draw_program
 from chaos.programs.simplifying import simpler_steps
-from chaos.programs.steps import Program
-from ftray.sim.cluster.layout import Shape
+from chaos.programs.steps import Program, Shape
 
 F = TypeVar("F")
 

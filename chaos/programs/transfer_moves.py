@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 
 from chaos.programs import steps as s
 from chaos.programs.moves import Swarm
-from chaos.programs.steps import Step
-from ftray.sim.cluster.layout import Shape
+from chaos.programs.steps import Shape, Step
 
 if TYPE_CHECKING:
     from random import Random

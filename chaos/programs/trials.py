@@ -15,7 +15,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from chaos.programs.probe import Probe
-from chaos.programs.steps import Program
+from chaos.programs.records import FaultSummary
+from chaos.programs.steps import Program, Shape
 from chaos.programs.verdict import judge
 from chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.base.wire.node_queries import GetNode
@@ -26,8 +27,6 @@ from ftray.chaos.leaks import in_driver, in_nodes, waited
 from ftray.chaos.target import DRAIN_S, FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.sim.cluster.layout import Shape
-from ftray.sim.cluster.summary import FaultSummary
 
 WEIGHTS = {Kind.KILL_NODE: 4, Kind.KILL_WORKER: 3, Kind.DRAIN: 2, Kind.FREEZE_NODE: 1}
 DELAYS_MS = (0, 0, 0, 0, 1, 3, 10, 30)

@@ -13,9 +13,8 @@ from chaos.programs.durable_histories import DurableHistories
 from chaos.programs.expectations import NO_RAYLET, Expectations, Expected
 from chaos.programs.ledger import Ledger, Reading, is_reading
 from chaos.programs.oracle import expected_values
-from chaos.programs.records import Outcome, Run, Violation
+from chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Relay, Shuffle, Step, Survey
-from ftray.sim.cluster.summary import FaultSummary
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:

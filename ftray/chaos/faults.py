@@ -146,14 +146,14 @@ Event = Literal["start", "pause", "run", "rerun", "fault", "transfer", "send", "
 """What sets a fault off. The values mean, in order: the program starts; it reaches the pause `step`; the call `step`
 starts to run; any call starts to run again, after the previous fault; the previous fault fires; nodes have sent each
 other `step` KiB of objects, and the last sender is involved; a process is about to send or to handle a message (see
-`sim/cluster/aims.py`); the call `step` starts to save its progress."""
+the searches' `aims.py`); the call `step` starts to save its progress."""
 MESSAGE_EVENTS: tuple[Event, ...] = ("send", "receive")
 
 Milliseconds = Annotated[float, Meta(ge=0.0, le=600_000.0)]
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """An entry of a schedule. `sim/cluster/injector.py` says what `target`, `other` and `flag` mean for each kind."""
+    """An entry of a schedule. The searches' `injector.py` says what `target`, `other` and `flag` mean for each kind."""
 
     kind: FaultKind
     after: Event = "start"

@@ -15,9 +15,9 @@ import errno
 from support.processes import wait_until
 from support.simulation import TIMEOUT_S
 
-from ftray.sim.cluster import messages
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.kernel.sockets import Endpoint
+from property_tests.searches.cluster import messages
 
 
 class Aim:

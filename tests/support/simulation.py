@@ -24,8 +24,8 @@ from chaos.programs import Shape
 from ftray.base.config import Config
 from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND
 from ftray.base.wire.tool_client import ToolClient
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.cluster.nodes import TOKEN
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import CRASH, simulate
 
 LOG_LINES = 60

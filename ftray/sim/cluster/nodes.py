@@ -6,12 +6,12 @@ would.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftray.base import system
-from ftray.base.config import config_from
-from ftray.base.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
+from ftray.base.config import Config, config_from
+from ftray.base.wire.domains import ON_DEMAND, market_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
 from ftray.operations.node.features import NodeFeatures
@@ -19,7 +19,6 @@ from ftray.owner.shell import core as core_module
 from ftray.owner.shell.core import Core
 from ftray.raylet.node import Node
 from ftray.raylet.session.spec import NodeSpec
-from ftray.sim.cluster.layout import Layout, Shape
 from ftray.sim.kernel.disk import SimFiles
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network
@@ -138,51 +137,47 @@ class SimCluster:
     Making one installs its kernel, which takes over the interpreter.
     """
 
-    def __init__(self, sim: Simulation, layout: Layout, shape: Shape) -> None:
+    def __init__(
+        self,
+        sim: Simulation,
+        *,
+        latency_ms: float,
+        socket_bytes: int,
+        preemption: float = 0.0,
+        heads: int = 1,
+        settings: Mapping[str, float] = {},
+        store_bytes: int = 64 << 20,
+    ) -> None:
         self.sim = sim
-        self.scheduler = Scheduler(sim, layout.preemption)
-        self.network = Network(sim, (layout.latency_ms / 4, layout.latency_ms), layout.socket_bytes)
+        self.scheduler = Scheduler(sim, preemption)
+        self.network = Network(sim, (latency_ms / 4, latency_ms), socket_bytes)
         install(self.scheduler, self.network)
         self.machines: list[Machine] = []
         self.on_machine: Callable[[Machine], None] = lambda machine: None
         # The memory monitor is off unless a scenario needs it, because its polls take time. TLS would draw randomness
         # that no seed controls.
-        settings = {"memory_monitor_period_ms": 0, "inline_bytes_max": shape.inline_bytes, **layout.settings}
-        settings["encrypt_links"] = 0
-        self.spare_nodes = layout.spare_nodes
-        self.spare_heads = (layout.heads - 1) // 2
-        """How many nodes, and how many heads, the cluster can do without."""
-        self.scarce = shape.scarce
-        self.config = config_from({}, settings)
+        config = {"memory_monitor_period_ms": 0, "inline_bytes_max": Config().inline_bytes_max, **settings}
+        config["encrypt_links"] = 0
+        self.config = config_from({}, config)
         self._common: dict[str, Any] = {
             "num_gpus": 0,
             "memory": MEMORY_BYTES,
-            "object_store_bytes": shape.store_bytes,
+            "object_store_bytes": store_bytes,
             "token": TOKEN,
             "port": PORT,
         }
-        endpoints = [f"tcp:{_address(number)}:{PORT}" for number in range(layout.heads)]
+        endpoints = [f"tcp:{_address(number)}:{PORT}" for number in range(heads)]
         self._address = ",".join(each.removeprefix("tcp:") for each in endpoints)
         self.heads = []
         for number, endpoint in enumerate(endpoints):
-            spec = NodeSpec(num_cpus=0, gcs_dir="/gcs", config=settings, **self._common)
-            if layout.heads > 1:
+            spec = NodeSpec(num_cpus=0, gcs_dir="/gcs", config=config, **self._common)
+            if heads > 1:
                 spec.heads = endpoints
                 spec.head_endpoint = endpoint
             self.heads.append(Host(f"head{number}", spec, self._new_machine))
-        self.nodes = [
-            self.new_host(f"node{number}", shape.cpus, shape.resources_of(number))
-            for number in range(shape.nodes + layout.spare_nodes)
-        ]
-        for number, host in enumerate(self.nodes):
-            host.spec.labels = layout.labels_of(number)
-        self.abandoned: list[Host] = []
-        """Hosts that are broken for good. They are no longer among `hosts`, and nothing is expected of them."""
-        self.home = self.heads[0] if layout.driver_on_head else self.new_host("home", 0, {})
+        self.nodes: list[Host] = []
+        self.home = self.heads[0]
         """Where the driver runs."""
-        self.home.spec.num_cpus = shape.driver_cpus
-        if layout.driver_market:
-            self.home.spec.labels = {MARKET_LABEL: layout.driver_market}
 
     def new_host(self, name: str, cpus: float, resources: dict[str, float]) -> Host:
         spec = NodeSpec(head=False, address=self._address, num_cpus=cpus, resources=resources, **self._common)
@@ -192,11 +187,6 @@ class SimCluster:
     def hosts(self) -> list[Host]:
         return [*self.heads, *self.nodes, *([] if self.home in self.heads else [self.home])]
 
-    def abandon(self, host: Host) -> None:
-        (self.heads if host in self.heads else self.nodes).remove(host)
-        self.abandoned.append(host)
-        host.expects_exit = True
-
     def _new_machine(self, name: str) -> Machine:
         taken = sum(each.name.partition(".")[0] == name for each in self.machines)
         unique = f"{name}.{taken}" if taken else name
@@ -205,19 +195,10 @@ class SimCluster:
         self.on_machine(machine)
         return machine
 
-    def leader(self) -> Host | None:
-        for head in self.heads:
-            hosting = node.hosting if (node := head.running) is not None else None
-            if hosting is not None and (hosting.host is None or hosting.host.replica.is_leader):
-                return head
-        return None
-
     def cores(self) -> list[tuple[Process, Core]]:
-        """The live drivers and workers, except on abandoned machines."""
-        abandoned = [host.machine for host in self.abandoned]
-        machines = [machine for machine in self.machines if machine not in abandoned]
+        """The live drivers and workers."""
         index = system.PROCESS_LOCALS.index(core_module.process)
-        found = [(each, each.locals[index]["core"]) for machine in machines for each in machine.alive()]
+        found = [(each, each.locals[index]["core"]) for machine in self.machines for each in machine.alive()]
         return [(process, core) for process, core in found if core is not None]
 
 

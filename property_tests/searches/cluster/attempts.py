@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 from chaos.programs.records import Standing
 from ftray.owner.tasks.records import TaskRecord
-from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine
+from property_tests.searches.cluster.layout import ScenarioCluster
 
 
 class Reruns:
     """A reconstruction ends without its attempt's knowledge if the node with the earlier result comes back."""
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: ScenarioCluster) -> None:
         self._cluster = cluster
         self._seen: dict[bytes, list[tuple[dict[bytes, TaskRecord], TaskRecord]]] = {}
         """The reruns of each task, each with its owner's unfinished tasks."""
@@ -30,7 +30,11 @@ class Reruns:
 
 
 def standing(
-    cluster: SimCluster, task_id: bytes, attempt: int, worker_id: bytes, may_be_declared_dead: Callable[[Machine], bool]
+    cluster: ScenarioCluster,
+    task_id: bytes,
+    attempt: int,
+    worker_id: bytes,
+    may_be_declared_dead: Callable[[Machine], bool],
 ) -> Standing:
     """Whether an attempt still counts for its owner. That is unknown without an owner, and with one that a successor
     may have replaced."""

@@ -23,10 +23,10 @@ from ftray.base import system
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.gcs.state.namespaces import AUTOSCALER
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
 from property_tests.searches.cluster.cloud import CloudFaults, SimCloud
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import Report, World, run_isolated
 from property_tests.searches.search import LIVENESS, SAFETY
 

@@ -18,12 +18,12 @@ from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import NodeState
 from ftray.operations.admin.job_outcomes import status_of
 from ftray.operations.admin.job_records import FAILED, RUNNING
-from ftray.sim.cluster.nodes import SimCluster
+from property_tests.searches.cluster.layout import ScenarioCluster
 
 Row = dict[str, Any]
 
 
-def untruths(cluster: SimCluster, driver_lost: bool) -> Iterator[str]:
+def untruths(cluster: ScenarioCluster, driver_lost: bool) -> Iterator[str]:
     leader = cluster.leader()
     if leader is None or leader.node is None or leader.node.hosting is None:
         yield "no head leads"
@@ -45,7 +45,7 @@ def _has_events(key: bytes) -> bool:
     return key[:1] in storage.EVENT_STREAMS
 
 
-def _about_nodes(cluster: SimCluster, store: Store, events: list[Row]) -> Iterator[str]:
+def _about_nodes(cluster: ScenarioCluster, store: Store, events: list[Row]) -> Iterator[str]:
     """A node is listed as alive if it runs. Exactly the incarnations that have ended have one event for that."""
     running = {node.info.node_id for host in cluster.hosts if (node := host.running) is not None}
     ended: Counter[str] = Counter()
@@ -59,7 +59,7 @@ def _about_nodes(cluster: SimCluster, store: Store, events: list[Row]) -> Iterat
     yield from (f"the history has an end too many of {fault}" for fault in recorded - ended)
 
 
-def _about_processes(cluster: SimCluster, events: list[Row]) -> Iterator[str]:
+def _about_processes(cluster: ScenarioCluster, events: list[Row]) -> Iterator[str]:
     """A successor has the id of the process that it stands for."""
     alive = {core.runtime.worker_id.hex(): each for each, core in cluster.cores() if not core.runtime.generation}
     for event in events:

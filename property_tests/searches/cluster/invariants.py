@@ -21,15 +21,15 @@ from ftray.owner.shell.core import Core
 from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
-from ftray.sim.cluster.nodes import SimCluster, features_of
 from ftray.sim.kernel.processes import Machine, Process
+from property_tests.searches.cluster.layout import ScenarioCluster
 from property_tests.validators.durable_calls import check_calls
 from property_tests.validators.object_store import check_table
 
 UNUSED_LEASES_MAX = 500
 
 
-def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
+def freed_too_early(cluster: ScenarioCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
     """Checks, at any time, that an object exists at its live owner while a registered borrower holds a reference to it.
 
     A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
@@ -56,7 +56,7 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
                 yield f"{process} holds a reference to object {object_id.hex()}, which its owner has freed"
 
 
-def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
+def two_successors(cluster: ScenarioCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
     """Checks, at any time, that an owner has at most one successor, apart from those on nodes that are dead or cut
     off."""
     found: dict[bytes, Process] = {}
@@ -82,7 +82,7 @@ class Fencing:
         self._joined: dict[Client, int] = {}
         """The incarnation of its node in which each client was first seen."""
 
-    def __call__(self, cluster: SimCluster) -> Iterator[str]:
+    def __call__(self, cluster: ScenarioCluster) -> Iterator[str]:
         before, self._joined = self._joined, {}
         for host in cluster.hosts:
             if (node := host.running) is None:
@@ -105,7 +105,7 @@ class UnusedLeases:
     def on_call_started(self) -> None:
         self._first.clear()
 
-    def __call__(self, cluster: SimCluster) -> Iterator[str]:
+    def __call__(self, cluster: ScenarioCluster) -> Iterator[str]:
         for host in cluster.hosts:
             if (node := host.running) is not None:
                 next_id = node.raylet.leases.scheduler.next_lease_id
@@ -113,7 +113,7 @@ class UnusedLeases:
                     yield f"leases are granted in a loop: {count} on {host.name} while no call has started"
 
 
-def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
+def inconsistent_tables(cluster: ScenarioCluster) -> Iterator[str]:
     """At any time: the counts and indexes of reference tables and object stores add up, and each task and each call of
     a durable actor is where its state says."""
     nodes = [(host.name, node) for host in cluster.hosts if (node := host.running) is not None]
@@ -150,7 +150,7 @@ def _check_durable_calls(core: Core) -> None:
         check_calls(mode.calls)
 
 
-def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int) -> Iterator[str]:
+def sent_without_pin(cluster: ScenarioCluster, process: Process, fd: int, offset: int) -> Iterator[str]:
     """Checks that an object is pinned while a node sends it from shared memory, so that its space cannot be reused."""
     for host in cluster.hosts:
         node = host.running if host.process is process else None
@@ -166,7 +166,7 @@ def _is_free(lock: Any) -> bool:
     return not lock.locked()
 
 
-def leaks(cluster: SimCluster) -> Iterator[str]:
+def leaks(cluster: ScenarioCluster) -> Iterator[str]:
     """Finds what remains after a program has dropped all that it held: references, pins, lineage, leases, actors,
     objects and files."""
     for process, core in cluster.cores():

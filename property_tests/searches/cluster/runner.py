@@ -33,10 +33,8 @@ from ftray.chaos.faults import Fault
 from ftray.driver import joining
 from ftray.owner.shell.core import Core, get_core
 from ftray.owner.shell.runtime.context import current_task
-from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
-from ftray.sim.cluster.layout import Layout
-from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
+from ftray.sim.cluster.nodes import TOKEN, Host
 from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
@@ -44,6 +42,8 @@ from ftray.sim.kernel.threads import Flag
 from ftray.worker import log_delivery
 from ftray.worker.execution.printing import MARKER
 from property_tests.searches.cluster import attempts, history_check, invariants
+from property_tests.searches.cluster.injector import ScenarioInjector
+from property_tests.searches.cluster.layout import Layout, ScenarioCluster
 from property_tests.searches.cluster.scenario import Scenario
 from property_tests.searches.search import CRASH, LIVENESS, SAFETY
 
@@ -110,7 +110,7 @@ class World:
         self._checks = 0
         self._fencing = invariants.Fencing()
         self._check_ms = CHECK_MS[0]
-        self.cluster = cluster = SimCluster(sim, layout, shape)
+        self.cluster = cluster = ScenarioCluster(sim, layout, shape)
         cluster.scheduler.on_exception = self._on_exception
         logging.root.handlers[:] = [LogHandler(self._on_log)]
         logger = logging.getLogger("ftray")
@@ -118,7 +118,7 @@ class World:
         logger.propagate = True
         logger.setLevel(log_level)
         log_delivery.uninstall()  # After a real session in the parent, a seed would have another schedule.
-        self.injector = Injector(cluster, faults)
+        self.injector = ScenarioInjector(cluster, faults)
         cluster.on_machine = self._watch
         for machine in cluster.machines:
             self._watch(machine)

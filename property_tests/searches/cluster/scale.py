@@ -24,9 +24,9 @@ from chaos.programs import Shape
 from ftray.base import system
 from ftray.gcs.state.group_handlers import BUNDLES_MAX
 from ftray.gcs.state.tables import NodeState
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.cluster.nodes import Host
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import Report, World, simulate
 from property_tests.searches.cluster.traffic import Meter, Traffic
 from property_tests.searches.search import CRASH, LIVENESS, SAFETY

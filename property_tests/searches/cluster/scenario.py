@@ -33,9 +33,9 @@ from chaos.programs.shuffles import with_shuffle
 from chaos.programs.steps import Actor, Call, Drop
 from chaos.programs.surveys import with_survey
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.sim.cluster.layout import Layout, Market
 from property_tests.searches.cluster import fault_drawing
 from property_tests.searches.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
+from property_tests.searches.cluster.layout import Layout, Market
 from property_tests.searches.cluster.settings import draw_inline_bytes, draw_settings
 
 VERSION = 1

@@ -24,7 +24,7 @@ from ftray.base.user_input import files as user_files
 from ftray.base.user_input.files import Document, UserFileError, error_at, suggest_names
 from ftray.chaos.faults import MESSAGE_EVENTS, Fault, FaultKind
 from ftray.gcs.state.tables import Strategy
-from ftray.sim.cluster import messages
+from property_tests.searches.cluster import messages
 from property_tests.searches.cluster.fault_drawing import PERMANENT, SIMULATED
 from property_tests.searches.cluster.scenario import VERSION, Scenario
 from property_tests.searches.input_files import read_json

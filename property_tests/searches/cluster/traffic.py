@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 
 from ftray.base.wire.frames import FrameDecoder
 from ftray.base.wire.reactor import Link
-from ftray.sim.cluster.messages import name_of
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import Endpoint
+from property_tests.searches.cluster.messages import name_of
 
 HANDSHAKE = "Handshake"
 HANDSHAKE_MESSAGES = 4

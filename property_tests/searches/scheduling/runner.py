@@ -13,8 +13,8 @@ from functools import partial
 from chaos.programs import Shape
 from ftray.base.config import Config
 from ftray.driver import joining
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.kernel.threads import Flag
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import Report, World, run_isolated
 from property_tests.searches.scheduling.owner import Owner, Script, record_with
 from property_tests.searches.scheduling.program import Program

@@ -40,9 +40,9 @@ from ftray.gcs.state import commands
 from ftray.owner.shell.core import get_core
 from ftray.raylet.admin import profiles
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.cluster.nodes import PORT, TOKEN
 from ftray.util.placement_group import placement_group
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import World
 
 STEPS = 700

@@ -25,9 +25,9 @@ from chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, BundleState, GroupState, Strategy
 from ftray.raylet.scheduling.bundles import NodeBundles
-from ftray.sim.cluster.layout import Layout
 from ftray.sim.kernel.scheduler import running
 from ftray.util import get_placement_group, placement_group, remove_placement_group
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import LIVENESS, SAFETY, simulate
 from property_tests.searches.cluster.scenario import Fault
 

@@ -13,8 +13,8 @@ from chaos.programs import Probe, Program, Shape, run_program
 from chaos.programs.steps import Actor, Arg, Call, Pause, Read, Wait, Where
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
-from ftray.sim.cluster.layout import Layout
 from property_tests.searches.cluster import invariants
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Scenario
 

@@ -31,11 +31,11 @@ from ftray.chaos.faults import Fault, FaultKind
 from ftray.features.durable.log.similarity import Similarity
 from ftray.owner.shell.core import get_core
 from ftray.raylet.memory.node import monitor as memory_monitor
-from ftray.sim.cluster.aims import Aims
-from ftray.sim.cluster.layout import Layout
 from ftray.util.queue_channel import _ActorEnd
 from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.aims import Aims
 from property_tests.searches.cluster.fault_drawing import GROUPS
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
 from property_tests.searches.cluster.settings import EXTREMES

@@ -13,8 +13,8 @@ from chaos.programs import Program, Shape
 from chaos.programs.steps import Survey
 from ftray.base import system
 from ftray.chaos.faults import Fault, FaultKind
-from ftray.sim.cluster.layout import Layout
 from ftray.util.multiprocessing import Pool
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Scenario
 

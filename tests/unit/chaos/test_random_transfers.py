@@ -13,8 +13,8 @@ from chaos.programs.records import Statement
 from chaos.programs.simplifying import simpler_steps
 from chaos.programs.steps import Account, Audit, Call, Inspect, Kill, Payment, Transfer
 from ftray.base.user_input.files import Document, UserFileError
-from ftray.sim.cluster.layout import Layout
 from property_tests.searches.cluster import scenario_files
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario
 
 NONE = FaultSummary()

@@ -17,11 +17,11 @@ import ftray
 from chaos.programs import Program, Shape, render
 from chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
 from ftray.base.user_input.files import Document
-from ftray.sim.cluster.layout import Layout
 from property_tests.searches import batch, input_files
 from property_tests.searches.__main__ import command
 from property_tests.searches.cluster import scenario_files
 from property_tests.searches.cluster import search as program_search
+from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.scenario import Choices, Fault, Scenario, draw_scenario
 
 pytestmark = pytest.mark.heavy

@@ -40,7 +40,6 @@ from ftray.chaos.verdicts.repeats import RepeatComparer
 from ftray.exceptions import FtrayError
 from ftray.raylet.session import checkpoint_copies
 from ftray.sim.cluster.injector import Injector
-from ftray.sim.cluster.layout import Layout, Shape
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.descriptors import NullDevice
 from ftray.sim.kernel.engine import LogHandler, Simulation
@@ -119,13 +118,13 @@ class Run:
         self._watch_real_time()
 
         self._sim = sim = Simulation(order.seed)
-        layout = Layout(latency_ms=sim.stream("layout").choice(LATENCIES_MS), socket_bytes=4 << 20, preemption=0.0)
-        self._cluster = cluster = SimCluster(sim, layout, Shape(nodes=0))
+        latency_ms = sim.stream("layout").choice(LATENCIES_MS)
+        self._cluster = cluster = SimCluster(sim, latency_ms=latency_ms, socket_bytes=4 << 20)
         self._scheduler = scheduler = cluster.scheduler
         scheduler.on_exception = self._on_exception
         cluster.on_machine = self._on_machine
         self._on_machine(cluster.home.machine)
-        self._injector = Injector(cluster, ())
+        self._injector = Injector(cluster)
         logger = logging.getLogger("ftray")
         logger.handlers = [LogHandler(self._on_log)]
         logger.propagate = False
