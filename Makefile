@@ -10,9 +10,9 @@ PROCESSES ?= logical
 # and -s work.
 SIDE_BY_SIDE = -n $(PROCESSES) --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
 PYTEST = -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
-SIM_ARGS ?= --seeds 0..999
-SIM_PROGRAMS_ARGS ?= --seeds 0..499
+SIM ?=
 BENCH ?=
+MICRO_ARGS ?=
 COVERAGE_ARGS ?=
 MARKS ?= slow or heavy
 CHAOS_ARGS ?=
@@ -44,7 +44,7 @@ MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 
 .DEFAULT_GOAL := help
-.PHONY: help demo docs reference test test-heavy test-slow test-marked test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries lint sim sim-coverage chaos fuzz bench python-for-comparisons python-for-libraries python-for-browser test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo docs reference test test-heavy test-slow test-marked test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries lint sim sim-coverage chaos fuzz bench microbenchmarks planted python-for-comparisons python-for-libraries python-for-browser test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -58,7 +58,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries bench: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries planted bench microbenchmarks: export PYTHONDONTWRITEBYTECODE :=
 
 # The default tests wait for a fifth of their time, which a further process uses.
 test: PROCESSES = $(shell expr $$(nproc) + 1)
@@ -119,11 +119,19 @@ lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/mypy
 	$(VENV)/bin/python -m pytest -q tests/unit/project/test_layers.py
 
-sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads, SIM_PROGRAMS_ARGS='--seeds 0..9999' for programs)
-	$(VENV)/bin/python -m property_tests.searches heads $(SIM_ARGS)
-	$(VENV)/bin/python -m property_tests.searches programs $(SIM_PROGRAMS_ARGS)
-	$(VENV)/bin/python -m property_tests.searches autoscaling
-	$(VENV)/bin/python -m property_tests.searches scheduling --seeds 0..229
+SEARCH = $(VENV)/bin/python -m property_tests.searches
+sim: $(DEV) ## longer searches in the simulator (SIM='programs --seeds 0..1999' selects one, SIM=--help lists them)
+ifdef SIM
+	$(SEARCH) $(SIM)
+else
+	$(SEARCH) heads --seeds 0..999
+	$(SEARCH) programs --seeds 0..499
+	$(SEARCH) autoscaling
+	$(SEARCH) scheduling --seeds 0..229
+endif
+
+planted: $(DEV) ## check that the searches, the properties and chaos runs find each planted defect
+	FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -k planted
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
 	$(VENV)/bin/python tests/support/sim_coverage.py $(COVERAGE_ARGS)
@@ -138,6 +146,10 @@ fuzz: $(FUZZ)/.installed-fuzz ## a search for input that our parsers can't take 
 bench: $(RUNTIME) ## benchmarks; by default single operations, beside Ray (BENCH='memory/sorts spot' selects, BENCH=--list lists)
 	@$(VENV)/bin/python $(COMPILE)
 	@$(VENV)/bin/python -m benchmarks --make '$(MAKE_COMMAND)' $(BENCH)
+
+microbenchmarks: $(RUNTIME) ## the suite micro, with a page and profiles (MICRO_ARGS='tasks --against ray --write FILE')
+	@$(VENV)/bin/python $(COMPILE)
+	@$(VENV)/bin/python -m benchmarks.micro $(MICRO_ARGS)
 
 # The runner of `make bench` makes these for the environments of the selected suites. Each prints the command that starts its
 # interpreter, without a network.

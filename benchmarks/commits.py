@@ -1,6 +1,6 @@
 """Provides another commit of ftray, for comparisons with this tree.
 
-Role: shell. The other commit's packages are copied, and the copy gets this tree's `benchmarks`. So both sides run the
+Role: shell. The other commit's packages are copied, and the copy gets this tree's `benchmarks/`. So both sides run the
 same programs, also those that were written after that commit. A program that needs a newer feature fails there.
 """
 

@@ -1,7 +1,7 @@
 """Finds or installs the environments in which rows run, and says why a row cannot run here.
 
-Role: shell. The Makefile installs the suites' environments. `ftray microbenchmark` also works without a checkout, so
-its Ray is installed from here: once, into virtual environments of its own in the user's cache.
+Role: shell. The Makefile installs the suites' environments. The Ray of the suite `micro` is installed from here: once,
+into virtual environments of its own in the user's cache.
 
 Rule: Ray gets its fastest ordinary configuration, which is the plain package. The mere presence of the packages of
 `ray[default]` makes it start larger agents, also without a dashboard. So only benchmarks that need them have them.

@@ -1,7 +1,8 @@
 """The fault-injection suites and workloads that ship with ftray; see README.md in this directory.
 
 `chaos.checkers`, `chaos.suites`, `chaos.workloads` and their submodules are aliases: importing one returns the module
-of the same name in `ftray.chaos`. ftray never imports this package, because a user's own `chaos` may shadow it.
+of the same name in `ftray.chaos`. A user's own `chaos` may shadow this package, so ftray imports it only
+by its path (`ftray.chaos.import_shipped`).
 
 PYTEST_DONT_REWRITE, for the reason that `ftray` gives.
 """

@@ -1,1 +1,1 @@
-"""The suite `micro`: single operations, as `ftray microbenchmark` measures them."""
+"""The suite `micro`: single operations, beside Ray and the standard library."""

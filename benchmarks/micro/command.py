@@ -1,4 +1,4 @@
-"""`ftray microbenchmark`: the suite `micro` under its released options.
+"""`make microbenchmarks`: selects rows of the suite `micro`, measures them, and writes their page.
 
 Role: shell. All systems are measured in the same run, because only ratios within a run are comparable.
 """
@@ -33,7 +33,7 @@ DEPENDENCIES = ("msgspec", "trio", "cloudpickle")
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The command's options, which `ftray/cli/microbenchmark.py` describes."""
+    """The command's options, which `__main__.py` describes."""
 
     names: Sequence[str] = ()
     as_json: bool = False

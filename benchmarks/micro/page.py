@@ -1,4 +1,4 @@
-"""Renders the Markdown page of `ftray microbenchmark --write`, with its plot.
+"""Renders the Markdown page of `python -m benchmarks.micro --write`, with its plot.
 
 Role: `page` and `growth_plot` are pure; `write` and `update` write the files. The page is generated from the run, so
 it cannot omit a missed target. Only the last section, `OTHER_MEASUREMENTS`, is edited directly; both writers keep it.
@@ -103,7 +103,7 @@ def _spread(figures: Figures | None) -> str:
 
 def _command(names: Sequence[str], against: str | None) -> str:
     other = ["--against", against] if against else []
-    return " ".join(["ftray microbenchmark", *names, *other, "--write FILE"])
+    return " ".join(["python -m benchmarks.micro", *names, *other, "--write FILE"])
 
 
 def _facts(about: Mapping[str, str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Results in the terms of the released `ftray microbenchmark`, for its `--json` output and the page of `--write`.
+"""Results in the terms of `make microbenchmarks`, for its `--json` output and the page of `--write`.
 
 Role: pure. These name a row's one limit apart from its targets, and list a growth row's costs by system and size.
 """

@@ -80,7 +80,7 @@ OPERATIONS = Section(
     "operations",
     "Single operations",
     "These rows show the runtime's own cost, after a warm-up. Their tasks do nothing, so a program whose tasks compute "
-    "gains far less. `ftray microbenchmark --list` names many more.",
+    "gains far less. `make bench BENCH=--list` names many more.",
     _named(
         micro.ROWS,
         "init tasks-sync tasks-1000 calls-sync calls-1000 durable-sync checkpoint-1000 actors-20 put-100mb get-80mb "

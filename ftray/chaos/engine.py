@@ -233,7 +233,7 @@ class Engine:
         if not workload.traced:
             hooks.append((task_marks.HOOK, trace))
         if not workload.is_users and not name.startswith("head"):
-            hooks += [("importlib:import_module", module) for module in HARNESS_MODULES]
+            hooks += [("ftray.chaos:import_shipped", module) for module in HARNESS_MODULES]
         return hooks
 
     def _machines(self) -> Machines | None:

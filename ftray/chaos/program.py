@@ -18,11 +18,11 @@ import sys
 import threading
 import traceback
 from contextlib import AbstractContextManager, closing, suppress
-from importlib import import_module
 from typing import Any, Literal
 
 import msgspec
 
+from ftray.chaos import import_shipped
 from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import WORKLOADS
@@ -131,11 +131,12 @@ class Program(Driver):
     ) -> None:
         super().__init__(spec.driver)
         self.log = log
+        arguments = msgspec.json.encode(spec).decode()
         reader, writer = os.pipe()
         try:
             with open(log, "ab") as output, context:
                 self.process = subprocess.Popen(
-                    [sys.executable, "-m", "ftray.chaos.program", str(writer), msgspec.json.encode(spec).decode()],
+                    [sys.executable, "-P", "-m", "ftray.chaos.program", str(writer), arguments],
                     bufsize=0,
                     stdin=subprocess.PIPE,
                     stdout=output,
@@ -228,7 +229,7 @@ def main() -> None:
         rng = random.Random(f"{spec.seed} {spec.driver}")
         context = WorkloadContext(spec.trace, spec.folder, rng, spec.driver, spec.heads, spec.size_mb)
         ftray.init(log_to_driver=False)
-        workload = import_module(WORKLOADS[spec.workload].module).make(context)
+        workload = import_shipped(WORKLOADS[spec.workload].module).make(context)
         report("ready")
         begun_ms = 0.0
         last_ms = math.inf

@@ -59,7 +59,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "debug": ("ftray.cli.debug", "Attach to a task that waits at a breakpoint."),
     "timeline": ("ftray.cli.timeline", "Write a task timeline for Perfetto."),
     "logs": ("ftray.cli.logs", "Show the logs of a cluster's nodes and workers."),
-    "sim": ("ftray.cli.sim", "Simulate a cluster under faults, and check it."),
+    "sim": ("ftray.cli.sim", "Test your program on a simulated cluster under faults."),
     "chaos": ("ftray.cli.chaos", "Inject faults into a real cluster, and check the programs' results."),
     "check": ("ftray.cli.check", "Check whether a recorded history is linearizable."),
     "microbenchmark": ("ftray.cli.microbenchmark", "Measure tasks, actors and objects on this machine."),

@@ -1,4 +1,4 @@
-"""`ftray microbenchmark`: its selection, its released JSON output and its page. No child process runs here."""
+"""`make microbenchmarks`: its selection, its JSON output and its page. No child process runs here."""
 
 from __future__ import annotations
 
@@ -296,7 +296,7 @@ def test_an_update_moves_its_benchmarks_under_the_facts_of_their_own_run(tmp_pat
     first, tuesday, friday = path.read_text(encoding="utf-8").split("## Separate run of ")
     assert first.count("8.88") == 4 and "7.77" not in first and "1.11" not in first
     assert tuesday.startswith("Tuesday") and "| title of c | ms | 1.22 (once) |" in tuesday
-    assert "microbenchmark a --against ray" in friday and "| title of a | ms | 2.22 (once) |" in friday
+    assert "benchmarks.micro a --against ray" in friday and "| title of a | ms | 2.22 (once) |" in friday
 
 
 def test_other_measurements_survive_a_new_run_and_an_update(tmp_path: Path) -> None:

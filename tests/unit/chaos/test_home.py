@@ -50,3 +50,10 @@ def test_a_users_own_chaos_is_not_imported(tmp_path, own):
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environ, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_random_programs_are_found_beside_a_users_own_chaos(tmp_path):
+    (tmp_path / "chaos.py").write_text("raise SystemExit('imported the chaos module of the user')")
+    program = "from ftray.chaos import import_shipped; import_shipped('ftray.chaos.workloads.random_programs')"
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")

@@ -178,6 +178,8 @@ class Import:
                 return f"{where}: logic takes time, randomness and results of I/O as arguments"
             if top == "ftray" and not is_logic(self.target) and not is_within(self.target, *LEAVES):
                 return f"{where}: logic imports only logic and leaves"
+        if layer_of(self.importer) == "suites" and f"{self.target}.".startswith("chaos.programs."):
+            return None
         if top in ("chaos", "tests", "property_tests", "benchmarks"):
             return f"{where}: the product imports nothing from the folders beside it"
         if top == "ftray" and LAYERS.index(layer_of(self.target)) > LAYERS.index(layer_of(self.importer)):

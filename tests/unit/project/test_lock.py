@@ -104,9 +104,6 @@ OF_WHO_USES_THEM = {
     "gevent", "grpc", "polars", "pyarrow", "torch",
 }  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""
-PERF = ROOT / "benchmarks"
-RELEASED_BENCHMARKS = {*PERF.glob("*.py"), *PERF.glob("micro/*.py")} - {PERF / "systems.py"}
-"""The code of `ftray microbenchmark`. The other suites run in environments that `make bench` installs."""
 
 
 def imported(tree: ast.AST) -> set[str]:
@@ -129,9 +126,7 @@ def imported(tree: ast.AST) -> set[str]:
 def test_what_ftray_imports_is_installed_with_it() -> None:
     asked = {canonicalize_name(requirement.name).replace("-", "_") for requirement in wanted(None)}
     asked = {name.replace("pyyaml", "yaml") for name in asked}
-    own = {"ftray", "chaos", "annotationlib"}  # the last is Python's, since 3.14
+    own = {"ftray", "annotationlib"}  # the last is Python's, since 3.14
     for path in (ROOT / "ftray").rglob("*.py"):
-        if path.is_relative_to(PERF) and path not in RELEASED_BENCHMARKS:
-            continue
         foreign = imported(ast.parse(path.read_text("utf-8"))) - sys.stdlib_module_names - own
         assert foreign <= asked | OF_WHO_USES_THEM, f"{path} imports {foreign - asked}, which pyproject.toml lacks"

@@ -31,6 +31,12 @@ STILL_TAKEN = {"buffer_callback has moved"}
 """`cloudpickle.Pickler` also takes it in its old position."""
 SPLIT = ("ftray.exceptions:UserCodeException", {"ftray.exceptions:TaskError", "ftray.exceptions:RayTaskError"})
 """One class in 790a4a6, and two since. Each error from a task is both; one that a program constructs is not."""
+MOVED_COMMANDS = {f"ftray sim {name}" for name in ("autoscaling", "programs", "scale", "scheduling", "week")}
+MOVED_OPTIONS = {
+    "ftray sim run": {"--schedule=", "--heads=", "--clients=", "--seconds=", "--pause-ms=", "--small"},
+    "ftray microbenchmark": {"--against=", "--write=", "--update"},
+}
+"""The commands and options that test or compare ftray itself. The changelog names the `make` targets that have them."""
 
 
 @pytest.fixture(scope="module", params=sorted(RECORDER["RECORDS"].glob("*.json")), ids=lambda path: path.stem)
@@ -133,8 +139,9 @@ def test_user_code_exception_catches_a_tasks_error():
 
 def test_released_commands_take_their_parameters(release):
     now = dict(RECORDER["commands"]("ftray", main))
-    assert [command for command in release["commands"] if command not in now] == []
-    lines = [(command, word) for command, words in release["commands"].items() for word in words]
+    kept = {command: words for command, words in release["commands"].items() if command not in MOVED_COMMANDS}
+    assert [command for command in kept if command not in now] == []
+    lines = [(command, word) for command in kept for word in set(kept[command]) - MOVED_OPTIONS.get(command, set())]
     assert [(command, word) for command, word in lines if word not in now[command]] == []
 
 

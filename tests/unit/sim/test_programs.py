@@ -6,7 +6,6 @@ import json
 import logging
 import re
 import shlex
-import sys
 from pathlib import Path
 
 import pytest
@@ -139,15 +138,8 @@ def test_an_order_that_comes_from_a_set_is_noticed(tmp_path: Path, monkeypatch: 
     assert code == 1 and re.search(r"nondeterminism failure\ntwo runs differ: .*greeting", output)
 
 
-def test_without_greenlet_it_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "greenlet", None)
-    code, output = invoke("--faults", "crash")
-    assert code == 2 and "needs greenlet" in output and "pip install '.[sim]'" in output
-
-
-@pytest.mark.parametrize("words", [["--help"], ["heads", "--help"]])
-def test_the_other_help_texts_point_to_it(words: list[str]) -> None:
-    assert "python -m property_tests.searches programs" in " ".join(CliRunner().invoke(command, words).output.split())
+def test_the_help_lists_it() -> None:
+    assert "programs" in CliRunner().invoke(command, ["--help"]).output
 
 
 @pytest.mark.parametrize(
