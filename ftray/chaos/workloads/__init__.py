@@ -1,6 +1,6 @@
 """The table of workloads: programs that run under faults and verify their own results.
 
-Role: pure table. The workloads are in the top-level `chaos/workloads/`, which is on this package's search path; this
+Role: a table. The workloads are in the top-level `chaos/workloads/`, which is on this package's search path; this
 directory has their shared code. `program.py` runs each in a process of its own.
 """
 
