@@ -21,6 +21,7 @@ from ftray.owner.shell.core import Core
 from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
+from ftray.sim.cluster.nodes import features_of
 from ftray.sim.kernel.processes import Machine, Process
 from property_tests.searches.cluster.layout import ScenarioCluster
 from property_tests.validators.durable_calls import check_calls
