@@ -39,19 +39,19 @@ from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits
 from ftray.base.wire.wait_queries import FactsWanted
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
-from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.job_file_handover import FileHandover
 from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.last_output import LastOutput
 from ftray.raylet.admin.metrics import NodeMetrics
-from ftray.raylet.admin.node_calls import NodeCalls
-from ftray.raylet.admin.process_queries import ProcessQueries
-from ftray.raylet.admin.spill_hints import SpillHints
+from ftray.raylet.admin.node_calls import NodeCalls, QueryRelay
+from ftray.raylet.admin.notices import DriverNotices
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.timeline import Timeline
+from ftray.raylet.admin.usage_queries import UsageQueries
 from ftray.raylet.admin.utilization import Utilization
-from ftray.raylet.admin.wait_facts import LocalFacts
+from ftray.raylet.admin.wait_facts import gather_facts
 from ftray.raylet.admin.wait_surveys import WaitSurveys
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
@@ -250,19 +250,35 @@ class Raylet:
         router = self.client_server.router
         queries = self.worker_queries = WorkerQueries(reactor, router)
         self.last_output = LastOutput(processes, queries, job_folders, router)
-        self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
-        self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
-        utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
-        self.metrics = NodeMetrics(
-            reactor, clients, store, pulls, leases, self.memory, utilization, queries, router, info
+        parts = self._parts = NodeParts(
+            reactor,
+            services,
+            info,
+            gcs,
+            clients,
+            queries,
+            processes,
+            peers,
+            loads,
+            self.far,
+            store,
+            pulls,
+            leases,
+            actors,
+            groups,
+            demand,
+            self.supervisor,
+            self.memory,
         )
+        self.task_queries = TaskQueries(parts, router, self.costs)
+        self.timeline = Timeline(parts, router, self.task_queries.store)
+        self.utilization = Utilization(parts)
+        self.metrics = NodeMetrics(parts, self.utilization, router)
         self._archive: tuple[ArchiveFeed, Archive] | None = None
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
-        self.process_queries = ProcessQueries(
-            reactor, services, node_id, clients, store, actors, self.supervisor, self.memory, queries, self.timeline
-        )
-        self.store_sizes = StoreSizes(node_id, store, loads, peers.alive)
+        self.process_usage = UsageQueries(parts)
+        self.store_sizes = StoreSizes(parts)
         loads.on_received.subscribe(self.store_sizes.on_load)
         self.query_server = QueryServer(masks)
         self.query_server.register_later(partial(self._route_queries, control))
@@ -340,7 +356,7 @@ class Raylet:
         local.register(m.ReturnLeases, self.demand.on_return)
         local.register(m.WorkerBlocked, lambda client, message: leases.set_blocked(client, message))
         local.register(m.WorkerUnblocked, lambda client, message: leases.set_blocked(client, message))
-        local.register(m.ReportUsage, self.process_queries.on_usage_report)
+        local.register(m.ReportUsage, self._on_usage_report)
         local.register(m.WorkerOwnsState, leases.on_worker_owns)
         local.register(m.WorkerOwnerOnly, leases.on_worker_keeps)
         local.register(m.WorkerIdle, leases.on_worker_free)
@@ -410,49 +426,20 @@ class Raylet:
     def _route_queries(self, control: NodeControl) -> None:
         """Runs when the first query arrives, and builds the components that do nothing but answer queries."""
         from ftray.base.wire import node_queries as q
-        from ftray.raylet.admin.local_status import LocalStatus
+        from ftray.raylet.admin import process_queries, queries
+        from ftray.raylet.admin.local_status import describe_node, start_times
         from ftray.raylet.admin.log_queries import LogQueries
-        from ftray.raylet.admin.node_calls import QueryRelay
-        from ftray.raylet.admin.object_copies import on_object_copies
-        from ftray.raylet.admin.queries import StateQueries, on_stop
-        from ftray.raylet.admin.reclaim import Reclaimer
+        from ftray.raylet.admin.profiles import Profiles
 
-        reactor = self.reactor
-        gcs = self.gcs
-        clients = self.clients
-        queries = self.worker_queries
-        store = self.store
-        leases = self.leases
-        actors = self.actors
-        demand = self.demand
-        supervisor = self.supervisor
-        services = self.services
-        local = LocalStatus(
-            self.info,
-            gcs,
-            clients,
-            self.processes,
-            store,
-            self.pulls,
-            leases,
-            actors,
-            self.groups,
-            demand,
-            supervisor,
-            self._exposed_copies,
-        )
-        reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
-        state = StateQueries(
-            gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far, self.info, self.peers
-        )
-        relay = QueryRelay(reactor, self.info, self.peers)
-        logs = LogQueries(services, self.logs.directory)
-        processes = self.process_queries
+        parts = self._parts
+        relay = QueryRelay(self.reactor, self.info, self.peers)
+        logs = LogQueries(self.services, self.logs.directory)
+        profiles = Profiles(parts)
         server = self.query_server
-        server.on_disconnected.subscribe(relay.on_disconnected)
-        server.register(q.GetStatus, state.on_status)
-        server.register(q.GetNode, lambda query: query.reply(local.snapshot({})))
-        server.register(q.GetResources, state.on_resources)
+        server.on_disconnected.subscribe(relay.on_disconnected, profiles.on_disconnected)
+        server.register(q.GetStatus, partial(queries.on_status, parts, self._exposed_copies))
+        server.register(q.GetNode, lambda query: query.reply(describe_node(parts, self._exposed_copies(), {})))
+        server.register(q.GetResources, partial(queries.on_resources, parts))
         server.register(q.GetStoreSizes, self.store_sizes.on_query)
         server.register(q.ListLogs, logs.on_list)
         server.register(q.ReadLog, logs.on_read)
@@ -469,25 +456,25 @@ class Raylet:
         server.register(q.ListArchivedLogs, lambda query: self._start_archive()[1].on_files(query))
         server.register(q.ReadArchivedLog, lambda query: self._start_archive()[1].on_read(query))
         server.register(q.ReadArchivedSamples, lambda query: self._start_archive()[1].on_samples(query))
-        server.register(q.GetMemory, processes.on_memory)
-        server.register(q.GetObjectCopies, partial(on_object_copies, store.table, self.pulls))
-        server.register(q.GetPending, processes.on_pending)
+        server.register(q.GetMemory, partial(process_queries.on_memory, parts))
+        server.register(q.GetObjectCopies, partial(queries.on_object_copies, parts))
+        server.register(q.GetPending, partial(process_queries.on_pending, parts))
         server.register(q.ListTasks, self.task_queries.on_tasks)
         server.register(q.ListAttempts, self.task_queries.on_attempts)
         server.register(q.GetTaskStream, self.timeline.on_stream)
-        server.register(q.CancelAtOwner, processes.on_cancel)
+        server.register(q.CancelAtOwner, partial(process_queries.on_cancel, parts))
         server.register(
             q.ListRuntimeEnvs,
             lambda query: query.reply({"runtime_envs": self.environments.rows(query.mask is not None)}),
         )
-        server.register(q.GetPeers, state.on_peers)
-        server.register(q.GetStartTimes, lambda query: query.reply(local.start_times()))
+        server.register(q.GetPeers, partial(queries.on_peers, parts))
+        server.register(q.GetStartTimes, lambda query: query.reply(start_times(parts)))
         server.register(q.Relay, relay.on_query)
-        server.register(q.GetStacks, processes.on_stack)
-        server.register(q.TakeProfile, processes.on_profile)
-        server.register(q.GetProcessUsage, processes.on_usage)
-        server.register(q.GetTimeline, processes.on_timeline)
-        server.register(q.StopNode, partial(on_stop, control.stop))
+        server.register(q.GetStacks, partial(process_queries.on_stack, parts, profiles))
+        server.register(q.TakeProfile, profiles.on_profile)
+        server.register(q.GetProcessUsage, self.process_usage.on_query)
+        server.register(q.GetTimeline, partial(process_queries.on_timeline, parts, self.timeline))
+        server.register(q.StopNode, partial(queries.on_stop, control.stop))
         server.register(q.WriteJobLog, self.job_logs.on_write)
         server.register(q.ReadJobLog, self.job_logs.on_read)
         server.register(q.DeleteJobLogs, self.job_logs.on_delete)
@@ -514,23 +501,14 @@ class Raylet:
 
     def _explain_waits(self) -> None:
         node_id = self.info.node_id
-        clients = self.clients
-        queries = self.worker_queries
         calls = NodeCalls(self.reactor, node_id, self.peers, self.query_server)
-        facts = LocalFacts(self.info, clients, self.leases, self.actors, self.usage, queries)
-        calls.serve(FactsWanted, facts.gather)
-        notices = DriverNotices(self.gcs, clients, queries, calls)
+        calls.serve(FactsWanted, partial(gather_facts, self._parts, self.usage))
+        notices = DriverNotices(self._parts, calls)
         surveys = WaitSurveys(node_id, self.gcs, calls, notices)
         self.client_server.router.register(ExplainWaits, surveys.on_explain)
         self.client_server.router.register(CheckForDeadlock, surveys.on_check)
         self.leases.devices.on_search_due.subscribe(surveys.find_needs)
-        hints = SpillHints(node_id, clients, self.store, queries, calls, notices)
-
-        def on_spilled(object_id: bytes, size_bytes: int) -> None:
-            if self.reactor.config.hint_at_kept_results:
-                hints.on_spilled(object_id, size_bytes)
-
-        self.store.on_spilled = on_spilled
+        self.store.on_spilled = notices.on_spilled
 
     def _start_archive(self) -> tuple[ArchiveFeed, Archive]:
         """Idempotent: a head may ask before this node knows that it has joined. A session of one node needs none."""
@@ -566,6 +544,10 @@ class Raylet:
 
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         self.unreported.on_taken_over(object_id, owner)
+
+    def _on_usage_report(self, client: Client, message: m.ReportUsage) -> None:
+        self.process_usage.on_usage_report(client, message)
+        self.timeline.on_pauses(client, message.pauses)
 
     def _on_free(self, client: Client, message: m.FreeObjects) -> None:
         self.replicas.free(client, message)
@@ -624,8 +606,7 @@ class Raylet:
         leases.on_ended.subscribe(self.fences.on_lease_ended)
         self.dispatcher.on_dispatched.subscribe(self.fences.on_dispatched)
         self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
-        self.memory.on_measured.subscribe(self.process_queries.on_measured)
-        self.query_server.on_disconnected.subscribe(self.process_queries.on_disconnected)
+        self.memory.on_measured.subscribe(self.process_usage.on_measured)
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
@@ -709,7 +690,7 @@ class Raylet:
         self.timeline.on_client_gone(client, activity)
         self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)
-        self.process_queries.on_client_gone(client, activity)
+        self.process_usage.on_client_gone(client, activity)
         has_successor, has_died = self.successors.on_client_gone(client)
         if has_died:
             self.exits.on_link_closed(client, activity, reason)

@@ -181,7 +181,6 @@ class Spilled(ProcessQuery[dict[str, str]]):
     """Objects that a node has just written to disk. Their owner may answer with the text of a notice as `hint`."""
 
     what = "spilled"
-    owner: bytes
     object_ids: list[bytes]
     node_id: bytes
     capacity_bytes: int

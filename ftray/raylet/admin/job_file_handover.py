@@ -20,6 +20,7 @@ from ftray.base.wire.placement import LAUNCH_LABEL
 from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.text import shown
 from ftray.gcs.client import GcsClient
+from ftray.raylet.admin.node_calls import ask_node
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import PeerNodes
@@ -136,8 +137,7 @@ class FileHandover:
         raise ConnectionError(refusals[0] if refusals else "no other node stays")
 
     async def _send(self, address: str, folder: JobFolder, files: list[job_copies.Written]) -> None:
-        from ftray.base.wire.node_queries import TakeJobFiles
-        from ftray.raylet.admin.node_calls import ask_node  # A session of one node needs neither.
+        from ftray.base.wire.node_queries import TakeJobFiles  # A session of one node does not need it.
 
         label = folder.label
         transfer = system.urandom(8).hex()

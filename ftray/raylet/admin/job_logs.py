@@ -1,17 +1,19 @@
 """Stores copies of submitted jobs' output, which their supervisors send, and serves them.
 
-Role: shell around `job_log_files.py`. Files are accessed in a thread, one query at a time.
+Role: shell around `job_log_files.py`. Files are accessed in a thread, one query at a time. A draining node sends
+its copies to a head, where readers look last. What a running job writes meanwhile goes to its other copies.
 """
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import logging
 import os
 import re
 from collections.abc import Callable, Sequence, Set
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -20,6 +22,7 @@ from ftray.base.wire.queries import NodeQuery
 from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.raylet.admin.job_log_files import LOGS_MAX, TOTAL_BYTES_MAX, JobLogFiles
+from ftray.raylet.admin.node_calls import ask_node
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
@@ -30,8 +33,11 @@ if TYPE_CHECKING:
     from ftray.base.wire.node_queries import DeleteJobLogs, OfferJobLogs, Ranges, ReadJobLog, WriteJobLog
     from ftray.base.wire.query_answers import JobLogPiece
 
+log = logging.getLogger("ftray.raylet")
+
 A = TypeVar("A")
 
+TIMEOUT_S = 5.0
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9]{1,10}")
 
 
@@ -65,17 +71,36 @@ class JobLogQueries:
             self._services.start(self._hand_over, [x for x in heads if x != self._info.address and "unix:" not in x])
 
     async def _hand_over(self, heads: list[str]) -> None:
-        from ftray.raylet.admin.job_log_handover import Handover  # Few nodes need it.
+        """Tries the heads in order. A head says which parts it lacks, and only those are sent."""
+        from ftray.base.wire.node_queries import OfferJobLogs  # Few nodes need it.
 
-        async def use_files(work: Callable[[], Any]) -> Any:
-            async with self._busy:
-                return await self._services.in_thread_when_possible(work)
+        for head in heads:
+            try:
+                offer = OfferJobLogs(await self._use_files(self._files.ranges))
+                wanted = await ask_node(self._reactor, self._services, head, offer, TIMEOUT_S)
+                for number, (name, ranges) in enumerate(wanted.items()):
+                    self._unsent = len(wanted) - number
+                    for start, end in ranges:
+                        await self._send(head, name, start, end)
+                break
+            except (OSError, ValueError) as error:
+                log.warning("the output of jobs was not handed over to the head at %s: %s", head, error)
+        self._unsent = 0
 
-        try:
-            handover = Handover(self._reactor, self._services, self._files, use_files)
-            await handover.run(heads, partial(setattr, self, "_unsent"))
-        finally:
-            self._unsent = 0
+    async def _send(self, head: str, name: str, start: int, end: int) -> None:
+        from ftray.base.wire.node_queries import WriteJobLog
+
+        while start < end:
+            offset, data, _ = await self._use_files(partial(self._files.read, name, start))
+            if not data or offset >= end:  # It has been deleted meanwhile.
+                return
+            query = WriteJobLog(name, offset, data[: end - offset])
+            await ask_node(self._reactor, self._services, head, query, TIMEOUT_S)
+            start = offset + len(data)
+
+    async def _use_files(self, work: Callable[[], A]) -> A:
+        async with self._busy:
+            return await self._services.in_thread_when_possible(work)
 
     def on_offer(self, query: Query[OfferJobLogs]) -> None:
         if self._status.draining:

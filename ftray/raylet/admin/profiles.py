@@ -32,12 +32,11 @@ from ftray.base.wire.profiles import FINISH_S
 from ftray.base.wire.reactor import Link
 from ftray.base.wire.signals import PTRACE_SCOPE
 from ftray.base.wire.text import visible
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.stacks import dump_stack
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.base.services import Services
-from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
-from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.base.worker_queries import BUSY, Reply
 
 if TYPE_CHECKING:
     from ftray.base.wire.query_answers import Profile, Threads
@@ -149,11 +148,8 @@ async def _add_silent(
 
 
 class Profiles:
-    def __init__(self, services: Services, clients: Clients, memory: MemoryMonitor, queries: WorkerQueries) -> None:
-        self._services = services
-        self._clients = clients
-        self._memory = memory
-        self._queries = queries
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
         self._running: dict[trio.CancelScope, Link] = {}
         self._dumping = trio.CapacityLimiter(2)
 
@@ -165,11 +161,13 @@ class Profiles:
             raise ValueError(f"the node is already taking {PROFILES_MAX} profiles: try again when one has ended")
         scope = trio.CancelScope()
         self._running[scope] = query.link
-        clients = [client for client in self._clients.by_id.values() if client.worker_id.hex() in query.arguments.ids]
+        clients = [
+            client for client in self._node.clients.by_id.values() if client.worker_id.hex() in query.arguments.ids
+        ]
         # Workers have allowed it when they started. A driver does so only if it is to be profiled.
         drivers = [x for x in clients if x.driver and is_own_process(x)] if _ptrace_scope() == "1" else []
-        start = partial(self._services.start, self._profile, scope, query, clients)
-        self._queries.ask(drivers, AllowProfiling(), ALLOW_MS, lambda replies: start())
+        start = partial(self._node.services.start, self._profile, scope, query, clients)
+        self._node.queries.ask(drivers, AllowProfiling(), ALLOW_MS, lambda replies: start())
 
     def on_disconnected(self, link: Link) -> None:
         for scope, its_link in self._running.items():
@@ -179,7 +177,7 @@ class Profiles:
     async def _profile(self, scope: trio.CancelScope, query: Query[TakeProfile], clients: list[Client]) -> None:
         try:
             with scope:
-                await query.reply_from_task(self._services, _record(query.arguments, clients))
+                await query.reply_from_task(self._node.services, _record(query.arguments, clients))
         finally:
             del self._running[scope]
 
@@ -187,13 +185,15 @@ class Profiles:
 
     async def dumps(self, replies: list[Reply[Threads]]) -> dict[bytes, dict[str, Any]]:
         """The keys to add to each worker's row: the `dump` of a silent process, and the dumps of `subprocesses`."""
-        clients = {x.worker_id: x for each in replies if (x := self._clients.by_id.get(each.worker_id)) is not None}
+        clients = {
+            x.worker_id: x for each in replies if (x := self._node.clients.by_id.get(each.worker_id)) is not None
+        }
         silent = [clients[each.worker_id] for each in replies if each.error == BUSY and each.worker_id in clients]
         workers = [client for client in clients.values() if not client.driver]
         with contextlib.suppress(OSError):
-            self._memory.find_subprocesses()
-        known = {client.pid for client in self._clients.by_id.values()}
-        children = [(x, pid) for x in workers for pid in self._memory.subprocesses(x.pid) if pid not in known]
+            self._node.memory.find_subprocesses()
+        known = {client.pid for client in self._node.clients.by_id.values()}
+        children = [(x, pid) for x in workers for pid in self._node.memory.subprocesses(x.pid) if pid not in known]
         pids = [*(client.pid for client in silent if is_own_process(client)), *(pid for _, pid in children)]
         results = await self._read(pids[:DUMPS_MAX])
         found: dict[bytes, dict[str, Any]] = {worker_id: {"subprocesses": []} for worker_id in clients}

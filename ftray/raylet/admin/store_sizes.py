@@ -5,13 +5,11 @@ Role: shell, under the reactor's lock. Nodes include these figures only in load 
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from ftray.base.wire.node_messages import NodeLoad
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.cluster.load_reports import LoadReports
-from ftray.raylet.objects.store_service import StoreService
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import GetStoreSizes
@@ -21,11 +19,8 @@ REPLY_MS = 5_000.0
 
 
 class StoreSizes:
-    def __init__(self, node_id: bytes, store: StoreService, loads: LoadReports, alive: Container[bytes]) -> None:
-        self._node_id = node_id
-        self._store = store
-        self._loads = loads
-        self._alive = alive
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
         self._reported: dict[bytes, tuple[int, int]] = {}
 
     def on_load(self, node_id: bytes, message: NodeLoad) -> None:
@@ -34,8 +29,12 @@ class StoreSizes:
 
     def on_query(self, query: Query[GetStoreSizes]) -> None:
         def reply() -> None:
-            self._reported = {node_id: sizes for node_id, sizes in self._reported.items() if node_id in self._alive}
-            stores = {**self._reported, self._node_id: self._store.capacity_and_free()}
+            self._reported = {
+                node_id: sizes for node_id, sizes in self._reported.items() if node_id in self._node.peers.alive
+            }
+            stores = {**self._reported, self._node.info.node_id: self._node.store.capacity_and_free()}
             query.reply({"stores": {node_id.hex(): list(sizes) for node_id, sizes in stores.items()}})
 
-        self._loads.request([x for x in map(bytes.fromhex, query.arguments.ask) if x in self._alive], reply, REPLY_MS)
+        self._node.loads.request(
+            [x for x in map(bytes.fromhex, query.arguments.ask) if x in self._node.peers.alive], reply, REPLY_MS
+        )

@@ -15,12 +15,12 @@ from ftray.base.wire.messages import ReportTasks
 from ftray.base.wire.process_queries import ListOwnedTasks
 from ftray.base.wire.router import Router, decode_payload
 from ftray.base.wire.task_reports import ProcessTasks, TaskReport, count_rows
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.task_store import TaskStore
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client
 from ftray.raylet.base.job_costs import JobCosts
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.base.worker_queries import Reply, WorkerQueries
-from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.base.worker_queries import Reply
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import ListAttempts, ListTasks, OwnerTasks
@@ -31,20 +31,10 @@ _decode_report = msgspec.msgpack.Decoder(TaskReport).decode
 
 
 class TaskQueries:
-    def __init__(
-        self,
-        router: Router[Client],
-        clients: Clients,
-        actors: Actors,
-        queries: WorkerQueries,
-        failed_max: int,
-        costs: JobCosts,
-    ) -> None:
-        self._clients = clients
-        self._actors = actors
-        self._queries = queries
+    def __init__(self, node: NodeParts, router: Router[Client], costs: JobCosts) -> None:
+        self._node = node
         self._costs = costs
-        self.store = TaskStore(failed_max, clients.by_id)
+        self.store = TaskStore(node.reactor.config.task_events_max, node.clients.by_id)
         router.register_with_payload(ReportTasks, self._on_report)
 
     def _on_report(self, client: Client, message: ReportTasks, payload: bytes) -> None:
@@ -57,7 +47,7 @@ class TaskQueries:
 
         asked = query.arguments
         asked.check()
-        clients = dict(self._clients.by_id)
+        clients = dict(self._node.clients.by_id)
 
         @query.later
         def reply(replies: list[Reply[ProcessTasks]]) -> None:
@@ -66,20 +56,22 @@ class TaskQueries:
             processes = [
                 self._owner_tasks(each, clients[each.worker_id])
                 for each in replies
-                if each.worker_id in self._clients.by_id or each.payload is not None
+                if each.worker_id in self._node.clients.by_id or each.payload is not None
             ]
             counts = count_rows(self.store.counts(asked.job_id, without=answered))
             wall_s = {} if asked.limit else self.store.wall_times(asked.job_id)
             query.reply(NodeTasks(processes, rows, total, counts, wall_s, system.wall_time()))
 
-        self._queries.ask(clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply)
+        self._node.queries.ask(
+            clients.values(), ListOwnedTasks(asked.filters, asked.limit, asked.prefix), REPLY_MS, reply
+        )
 
     def _owner_tasks(self, reply: Reply[ProcessTasks], client: Client) -> OwnerTasks:
         from ftray.base.wire.node_queries import OwnerTasks
 
         # The answer may be large, so it is copied into the node's own without being decoded.
         answer = None if reply.payload is None else cast(ProcessTasks, msgspec.Raw(reply.payload))
-        is_actor = self._actors.in_worker(reply.worker_id) is not None
+        is_actor = self._node.actors.in_worker(reply.worker_id) is not None
         return OwnerTasks(**reply.describe(is_actor), job_id=client.job_id.hex(), answer=answer)
 
     def on_attempts(self, query: Query[ListAttempts]) -> None:
@@ -87,10 +79,10 @@ class TaskQueries:
 
     def collect(self, job_id: bytes, then: Callable[[bytes], None]) -> None:
         """Gets the last reports of the workers that have submitted tasks for a job, before `then` kills them."""
-        owners = [x for x in self._clients.by_id.values() if x.job_id == job_id and x.class_names and not x.driver]
+        owners = [x for x in self._node.clients.by_id.values() if x.job_id == job_id and x.class_names and not x.driver]
 
         def on_collected(replies: list[Reply[ProcessTasks]]) -> None:
             self._costs.write(job_id)
             then(job_id)
 
-        self._queries.ask(owners, ListOwnedTasks(), COLLECT_MS, on_collected)
+        self._node.queries.ask(owners, ListOwnedTasks(), COLLECT_MS, on_collected)

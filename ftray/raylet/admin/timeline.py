@@ -19,11 +19,11 @@ from ftray.base.wire.messages import ReportTimeline
 from ftray.base.wire.process_queries import ListSpans
 from ftray.base.wire.router import Router, decode_payload
 from ftray.base.wire.task_reports import AttemptRow, TaskRow
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.task_store import TaskStore
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.base.services import Services
-from ftray.raylet.base.worker_queries import BUSY, Reply, WorkerQueries
+from ftray.raylet.base.worker_queries import BUSY, Reply
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import GetTaskStream
@@ -42,19 +42,8 @@ _decode_events = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
 
 class Timeline:
-    def __init__(
-        self,
-        services: Services,
-        node_id: bytes,
-        router: Router[Client],
-        clients: Clients,
-        queries: WorkerQueries,
-        tasks: TaskStore,
-    ) -> None:
-        self._services = services
-        self._node_id = node_id.hex()
-        self._clients = clients
-        self._queries = queries
+    def __init__(self, node: NodeParts, router: Router[Client], tasks: TaskStore) -> None:
+        self._node = node
         self._tasks = tasks
         self._merging = trio.StrictFIFOLock()
         self._pauses: deque[tuple[bytes, int, _Span]] = deque(maxlen=PAUSES_MAX)
@@ -98,11 +87,11 @@ class Timeline:
         def on_replies(replies: list[Reply[Spans]]) -> None:
             pauses = [(pid, span) for job_id, pid, span in self._pauses if stream.has_job(job_id.hex())]
             work = partial(self._stream, stream, replies, pauses, *self._tasks.snapshot())
-            query.reply_from_thread(self._services, self._merging, work)
+            query.reply_from_thread(self._node.services, self._merging, work)
 
-        workers = [client for client in self._clients.by_id.values() if not client.driver and client.job_id]
+        workers = [client for client in self._node.clients.by_id.values() if not client.driver and client.job_id]
         workers = [client for client in workers if stream.has_job(client.job_id.hex())]
-        self._queries.ask(workers, ListSpans(since_s), REPLY_MS, on_replies)
+        self._node.queries.ask(workers, ListSpans(since_s), REPLY_MS, on_replies)
 
     def _stream(
         self,
@@ -122,6 +111,6 @@ class Timeline:
             if (answer := reply.answer) is not None:
                 pauses += [(reply.pid, span) for span in answer.get("spans", ())]
         for pid, (kind, start_s, end_s, name, task_id) in pauses:
-            stream.add((self._node_id, pid, kind), start_s, end_s, name, task_id)
+            stream.add((self._node.info.node_id.hex(), pid, kind), start_s, end_s, name, task_id)
         silent = [f"worker {each.pid}: {each.error}" for each in replies if each.error == BUSY]
         return NodeStream(stream.merge(), silent)

@@ -1,36 +1,36 @@
-"""Answers the query `process_usage`: the CPU and memory of this node's processes, tasks and functions.
+"""Records the CPU and memory of this node's processes, tasks and functions, and answers the query `process_usage`.
 
-Role: shell, in a service task that yields after each process. `/proc` is read only for a query. A CPU rate needs two
-readings: the previous query's serves if it is recent, and otherwise the query waits for a second one.
+Role: shell around `usage_ledger.py`. A query runs in a service task that yields after each process. A CPU rate needs
+two readings: the previous query's serves if it is recent, and otherwise the query waits for a second one.
 
 Rule: a worker's figures include its subprocesses. A driver's do not, since its node may be one of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
 from ftray.base import system
-from ftray.base.wire.node_queries import GetProcessUsage
+from ftray.base.wire.messages import ReportUsage
 from ftray.base.wire.process_queries import ReportTaskUsage
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.admin.usage_ledger import UsageLedger, Used
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.base.services import Services
-from ftray.raylet.base.worker_queries import Reply, WorkerQueries
-from ftray.raylet.leasing.actors import Actors
-from ftray.raylet.memory.node.monitor import MemoryMonitor
+from ftray.raylet.base.worker_queries import Reply
 from ftray.raylet.memory.usage import cpu_seconds, process_bytes
 
 if TYPE_CHECKING:
+    from ftray.base.wire.node_queries import GetProcessUsage
     from ftray.base.wire.query_answers import LoneTask, ProcessUsage
 
 REPLY_MS = 300.0
+CPU_SAMPLE_S = 0.5
+"""The least time between two samples of a leased worker's CPU time."""
 WINDOW_MIN_S, WINDOW_MAX_S = 0.25, 12.0
 """The span of a CPU rate. The kernel counts in ticks of 10 ms, and the dashboard polls at least every 10 s."""
 
@@ -42,28 +42,31 @@ class _Rate(NamedTuple):
 
 
 class UsageQueries:
-    """`activity` names a worker's function as far as the node knows it. `sample(pid, size)` updates the ledger."""
-
-    def __init__(
-        self,
-        services: Services,
-        clients: Clients,
-        actors: Actors,
-        memory: MemoryMonitor,
-        queries: WorkerQueries,
-        ledger: UsageLedger,
-        activity: Callable[[Client], str],
-        sample: Callable[[int, int], None],
-    ) -> None:
-        self._services = services
-        self._clients = clients
-        self._actors = actors
-        self._memory = memory
-        self._queries = queries
-        self._ledger = ledger
-        self._activity = activity
-        self._sample = sample
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
+        self._ledger = UsageLedger()
         self._rates: dict[Client, _Rate] = {}
+
+    def on_usage_report(self, client: Client, message: ReportUsage) -> None:
+        self._ledger.on_report(client.pid, client.job_id, message)
+
+    def on_measured(self, pid: int, size_bytes: int) -> None:
+        """Records the memory monitor's reading of a worker. Raises OSError."""
+        self._sample(pid, size_bytes, CPU_SAMPLE_S)
+
+    def _sample(self, pid: int, size_bytes: int, pause_s: float = 0.0) -> None:
+        """Subprocesses count for the running task, unless the worker already had some before it."""
+        worker = self._ledger.worker(pid)
+        now_s = system.perf_counter()
+        worker.add_size(now_s, process_bytes(pid) if worker.has_children else size_bytes)
+        if now_s >= worker.sampled_s + pause_s:
+            subprocesses = () if worker.has_children else self._node.memory.subprocesses(pid)
+            worker.sampled_s, worker.sampled_cpu_s = now_s, sum(map(cpu_seconds, (pid, *subprocesses)))
+
+    def on_client_gone(self, client: Client, activity: str) -> None:
+        is_actor = self._node.actors.in_worker(client.worker_id) is not None
+        interrupted = (f"{activity}.*" if is_actor else activity) if client.lease_id and activity else ""
+        self._ledger.on_worker_gone(client.pid, client.job_id, interrupted)
 
     def on_query(self, query: Query[GetProcessUsage]) -> None:
         request = query.arguments
@@ -71,19 +74,19 @@ class UsageQueries:
         ids = frozenset(map(bytes.fromhex, request.ids or ()))
         clients = [
             client
-            for client in self._clients.by_id.values()
+            for client in self._node.clients.by_id.values()
             if (not jobs or client.job_id in jobs)
             and request.kind in ("", self._kind(client))
             and (request.ids is None or client.worker_id in ids)
-            and getattr(self._clients.jobs.get(client.job_id), "namespace", "") != SUBMISSIONS
+            and getattr(self._node.clients.jobs.get(client.job_id), "namespace", "") != SUBMISSIONS
         ]
-        reporters = filter(None, map(self._clients.by_id.get, map(bytes.fromhex, request.reporters)))
+        reporters = filter(None, map(self._node.clients.by_id.get, map(bytes.fromhex, request.reporters)))
         workers = [client for client in dict.fromkeys((*clients, *reporters)) if client.job_id and not client.driver]
-        answer = partial(self._services.start, self._answer, query, jobs, clients)
-        self._queries.ask(workers, ReportTaskUsage(), REPLY_MS, answer)
+        answer = partial(self._node.services.start, self._answer, query, jobs, clients)
+        self._node.queries.ask(workers, ReportTaskUsage(), REPLY_MS, answer)
 
     def _actor_id(self, client: Client) -> bytes:
-        actor = self._actors.in_worker(client.worker_id)
+        actor = self._node.actors.in_worker(client.worker_id)
         return b"" if actor is None else actor.actor_id
 
     def _kind(self, client: Client) -> str:
@@ -102,7 +105,7 @@ class UsageQueries:
             except OSError as error:
                 raise ValueError(f"the node cannot read its processes' usage: {error}") from None
 
-        await query.reply_from_task(self._services, measure())
+        await query.reply_from_task(self._node.services, measure())
 
     async def _measure(
         self,
@@ -111,7 +114,7 @@ class UsageQueries:
         clients: list[Client],
         replies: dict[bytes, Reply[LoneTask]],
     ) -> ProcessUsage:
-        self._memory.find_subprocesses()
+        self._node.memory.find_subprocesses()
         if request.limit:
             await self._prepare_rates(clients)
         rows = []
@@ -121,7 +124,7 @@ class UsageQueries:
             function, task_id = self._running(client, replies.get(client.worker_id))
             if client.gone or not (request.limit or function):
                 continue
-            size = process_bytes(client.pid) if client.driver else self._memory.size_of(client.pid)
+            size = process_bytes(client.pid) if client.driver else self._node.memory.size_of(client.pid)
             used = None
             if function:
                 self._sample(client.pid, size)
@@ -147,13 +150,13 @@ class UsageQueries:
             return "", ""
         if (said := reply.answer) is not None:
             return str(said.get("function", "")), str(said.get("task_id", ""))
-        name = self._activity(client) if client.lease_id else ""
+        name = self._node.supervisor.activity(client) if client.lease_id else ""
         return f"{name}.*" if self._actor_id(client) else name, ""
 
     def _cpu_s(self, client: Client) -> float:
         if client.driver:
             return cpu_seconds(client.pid, waited_for=False)
-        return sum(map(cpu_seconds, (client.pid, *self._memory.subprocesses(client.pid))))
+        return sum(map(cpu_seconds, (client.pid, *self._node.memory.subprocesses(client.pid))))
 
     async def _prepare_rates(self, clients: list[Client]) -> None:
         oldest_s = system.perf_counter() - WINDOW_MAX_S
@@ -182,10 +185,14 @@ class UsageQueries:
             "job_id": client.job_id.hex(),
             "actor_id": actor_id.hex(),
             "task_id": task_id,
-            "name": client.entrypoint if client.driver else self._activity(client) if actor_id else function,
+            "name": client.entrypoint
+            if client.driver
+            else self._node.supervisor.activity(client)
+            if actor_id
+            else function,
             "cpu_percent": None if rate is None else rate.percent,
             "cpu_time_s": round(cpu_s, 2),
             "private_memory_bytes": size_bytes,
-            "subprocesses": 0 if client.driver else len(self._memory.subprocesses(client.pid)),
+            "subprocesses": 0 if client.driver else len(self._node.memory.subprocesses(client.pid)),
             "task": None if used is None else used._asdict(),
         }

@@ -15,13 +15,9 @@ import trio
 
 from ftray.base import system
 from ftray.base.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
-from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.admin.parts import NodeParts
 from ftray.raylet.base.query_server import Query
-from ftray.raylet.base.services import Services
-from ftray.raylet.memory.node.monitor import MemoryMonitor
 from ftray.raylet.memory.usage import MemoryGauge
-from ftray.raylet.objects.store_service import StoreService
-from ftray.raylet.scheduling.leases import LeaseScheduler
 
 if TYPE_CHECKING:
     from ftray.base.wire.node_queries import GetUtilization
@@ -67,14 +63,8 @@ def _counters() -> Counters:
 
 
 class Utilization:
-    def __init__(
-        self, services: Services, info: NodeInfo, scheduler: LeaseScheduler, store: StoreService, memory: MemoryMonitor
-    ) -> None:
-        self._services = services
-        self._info = info
-        self._scheduler = scheduler
-        self._store = store
-        self._memory = memory
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
         self._gauge = MemoryGauge(0)
         self._samples: deque[bytes] = deque(maxlen=SAMPLES_KEPT)
         self._taken = 0
@@ -82,16 +72,16 @@ class Utilization:
         self._counters = _counters()
         self._rates = [0.0] * 5
         self._gpu_loads: list[float] = []
-        if info.gpus.ids and system.owns_interpreter:
-            services.start(self._watch_gpus)
+        if node.info.gpus.ids and system.owns_interpreter:
+            node.services.start(self._watch_gpus)
 
     async def _watch_gpus(self) -> None:
         from ftray.raylet.session import gpu_load  # Few nodes need it.
 
         await trio.sleep(SAMPLE_INTERVAL_S / 2)
-        read = await self._services.in_thread_when_possible(gpu_load.open_reader, self._info.gpus.amd)
+        read = await self._node.services.in_thread_when_possible(gpu_load.open_reader, self._node.info.gpus.amd)
         while read is not None:
-            self._gpu_loads = await self._services.in_thread_when_possible(read)
+            self._gpu_loads = await self._node.services.in_thread_when_possible(read)
             await trio.sleep(SAMPLE_INTERVAL_S)
 
     def tick(self) -> None:
@@ -139,14 +129,17 @@ class Utilization:
             percent = round(min(100.0, 100.0 * busy / ticks), 1) if ticks else 0.0
             self._rates = [percent, *(each // max(elapsed_s, RATE_WINDOW_S) for each in moved)]
         percent, read, written, received, sent = self._rates
-        memory = self._memory.last or self._gauge.read(())
-        store = self._store.table.stats()
+        memory = self._node.memory.last or self._gauge.read(())
+        store = self._node.store.table.stats()
         try:
-            disk, free = system.disk_bytes(self._info.session_dir), system.free_disk_bytes(self._info.session_dir)
+            disk, free = (
+                system.disk_bytes(self._node.info.session_dir),
+                system.free_disk_bytes(self._node.info.session_dir),
+            )
         except OSError:  # The folder has been deleted.
             disk = free = 0
-        total = self._scheduler.total
-        available = self._scheduler.available
+        total = self._node.leases.scheduler.total
+        available = self._node.leases.scheduler.available
         cpus = total.get("CPU", 0.0)
         gpus = total.get("GPU", 0.0)
         return Sample(

@@ -18,12 +18,10 @@ from ftray.base.wire.wait_queries import (
     ProcessFactsWanted,
     ResourceFacts,
 )
-from ftray.raylet.base.clients import Clients
-from ftray.raylet.base.node_info import NodeInfo
-from ftray.raylet.base.worker_queries import Reply, WorkerQueries
+from ftray.raylet.admin.parts import NodeParts
+from ftray.raylet.base.worker_queries import Reply
 from ftray.raylet.drain.usage_reports import UsageReports
-from ftray.raylet.leasing.actors import Actors, HostedActor
-from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.actors import HostedActor
 from ftray.raylet.scheduling.bundles import BundleToken
 from ftray.raylet.scheduling.leases import LeaseRow
 
@@ -32,68 +30,52 @@ NEEDS_REPLY_MS = 1_500.0
 """Long enough to scan many tasks, and less than another node waits for this one."""
 
 
-class LocalFacts:
-    def __init__(
-        self,
-        info: NodeInfo,
-        clients: Clients,
-        leases: Leases,
-        actors: Actors,
-        usage: UsageReports,
-        queries: WorkerQueries,
-    ) -> None:
-        self._info = info
-        self._clients = clients
-        self._leases = leases
-        self._actors = actors
-        self._usage = usage
-        self._queries = queries
+def gather_facts(node: NodeParts, usage: UsageReports, wanted: FactsWanted, done: Callable[[NodeFacts], None]) -> None:
+    facts = NodeFacts(resources=_resources(node, usage) if wanted.resources else None)
+    queries = {}
+    for client in node.clients.by_id.values():
+        if wanted.everyone or client.worker_id.hex() in wanted.processes:
+            task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
+            queries[client] = ProcessFactsWanted(task_ids, wanted.everyone and not task_ids, wanted.for_needs)
 
-    def gather(self, wanted: FactsWanted, done: Callable[[NodeFacts], None]) -> None:
-        facts = NodeFacts(resources=self._resources() if wanted.resources else None)
-        queries = {}
-        for client in self._clients.by_id.values():
-            if wanted.everyone or client.worker_id.hex() in wanted.processes:
-                task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
-                queries[client] = ProcessFactsWanted(task_ids, wanted.everyone and not task_ids, wanted.for_needs)
+    def on_replies(replies: list[Reply[ProcessFacts]]) -> None:
+        for reply in sorted(replies, key=lambda each: each.pid):
+            with suppress(ValueError):
+                if (answer := reply.answer) is not None:
+                    facts.processes.append(answer)
+        done(facts)
 
-        def on_replies(replies: list[Reply[ProcessFacts]]) -> None:
-            for reply in sorted(replies, key=lambda each: each.pid):
-                with suppress(ValueError):
-                    if (answer := reply.answer) is not None:
-                        facts.processes.append(answer)
-            done(facts)
+    node.queries.ask_each(queries, NEEDS_REPLY_MS if wanted.for_needs else REPLY_MS, on_replies)
 
-        self._queries.ask_each(queries, NEEDS_REPLY_MS if wanted.for_needs else REPLY_MS, on_replies)
 
-    def _resources(self) -> ResourceFacts:
-        scheduler = self._leases.scheduler
-        actors = {actor.lease_id: actor for actor in self._actors.hosted.values()}
-        holders = [self._holder(row, actors.get(row.lease_id)) for row in scheduler.leases()]
-        reasons = [
-            (row.token[0] if isinstance(row.token, tuple) else row.client, row.class_id, row.missing)
-            for row in scheduler.demands()
-            if row.missing
-        ]
-        return ResourceFacts(dict(scheduler.total), self._info.labels, holders, reasons, self._usage.launchable)
+def _resources(node: NodeParts, usage: UsageReports) -> ResourceFacts:
+    scheduler = node.leases.scheduler
+    actors = {actor.lease_id: actor for actor in node.actors.hosted.values()}
+    holders = [_holder(node, row, actors.get(row.lease_id)) for row in scheduler.leases()]
+    reasons = [
+        (row.token[0] if isinstance(row.token, tuple) else row.client, row.class_id, row.missing)
+        for row in scheduler.demands()
+        if row.missing
+    ]
+    return ResourceFacts(dict(scheduler.total), node.info.labels, holders, reasons, usage.launchable)
 
-    def _holder(self, row: LeaseRow, actor: HostedActor | None) -> Holder:
-        held = {
-            name: 0.0 if row.blocked and plain_resource(name) == "CPU" else amount
-            for name, amount in row.resources.items()
-        }
-        holder = Holder(row.lease_id, held, row.job_id, row.blocked)
-        if isinstance(row.token, BundleToken):
-            holder.group_id = row.token.group_id
-        elif actor is not None:
-            holder.actor_id = actor.actor_id
-            holder.actor_class = actor.class_name
-            holder.job_id = actor.job_id
-            holder.worker_id = actor.worker_id
-        elif (lease := self._leases.by_id.get(row.lease_id)) is not None:
-            holder.worker_id = lease.worker_id
-            if (owner := self._clients.owner(row.client)) is not None:
-                holder.owner = Process(owner.node_id or self._info.node_id, owner.worker_id)
-        if (worker := self._clients.by_id.get(holder.worker_id)) is not None:
-            holder.pid = worker.pid
-        return holder
+
+def _holder(node: NodeParts, row: LeaseRow, actor: HostedActor | None) -> Holder:
+    held = {
+        name: 0.0 if row.blocked and plain_resource(name) == "CPU" else amount for name, amount in row.resources.items()
+    }
+    holder = Holder(row.lease_id, held, row.job_id, row.blocked)
+    if isinstance(row.token, BundleToken):
+        holder.group_id = row.token.group_id
+    elif actor is not None:
+        holder.actor_id = actor.actor_id
+        holder.actor_class = actor.class_name
+        holder.job_id = actor.job_id
+        holder.worker_id = actor.worker_id
+    elif (lease := node.leases.by_id.get(row.lease_id)) is not None:
+        holder.worker_id = lease.worker_id
+        if (owner := node.clients.owner(row.client)) is not None:
+            holder.owner = Process(owner.node_id or node.info.node_id, owner.worker_id)
+    if (worker := node.clients.by_id.get(holder.worker_id)) is not None:
+        holder.pid = worker.pid
+    return holder

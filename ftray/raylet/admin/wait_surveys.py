@@ -8,18 +8,18 @@ checks for deadlocks run one at a time, each for several workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any
 
-from ftray.base.wire.gather import Request, gather
+from ftray.base.wire.gather import Cancel, Request, gather
 from ftray.base.wire.wait_messages import CheckForDeadlock, ExplainWaits, WaitsExplained
 from ftray.base.wire.wait_queries import Notice, Process, Work
 from ftray.gcs.client import GcsClient
-from ftray.raylet.admin.driver_notices import DriverNotices
-from ftray.raylet.admin.gcs_tables import read_records
+from ftray.gcs.state.tables import Record, Table
 from ftray.raylet.admin.node_calls import NodeCalls
+from ftray.raylet.admin.notices import DriverNotices
 from ftray.raylet.base.clients import Client
 from ftray.raylet.scheduling.needs import Need
 from ftray.raylet.waits.snapshot import Missing
@@ -127,5 +127,14 @@ class WaitSurveys:
             node_id: partial(self._calls.call, node_id, wanted) for node_id, wanted in missing.nodes.items()
         }
         if self._gcs.connected:
-            requests.update((key, partial(read_records, self._gcs, *key)) for key in missing.records)
+            requests.update((key, partial(_read_records, self._gcs, *key)) for key in missing.records)
         return requests
+
+
+def _read_records(gcs: GcsClient, table: Table, key: bytes, done: Callable[[Iterable[Record | None]], None]) -> Cancel:
+    """Reads one record from the leader, or the whole table for an empty key. After an error, `done` gets none."""
+    if key:
+        handle = gcs.read(table, key, lambda record: done([record]), on_error=lambda code, text: done(()))
+    else:
+        handle = gcs.read_all(table, lambda rows: done(rows.values()), lambda code, text: done(()))
+    return partial(gcs.cancel_read, handle)

@@ -75,32 +75,20 @@ class Query(Generic[Q_co]):
     def reply_from_thread(
         self: Query[NodeQuery[A]],
         services: Services,
-        turn: AbstractAsyncContextManager[Any],
+        lock: AbstractAsyncContextManager[Any],
         work: Callable[[], A],
         context: str = "",
     ) -> None:
-        """Replies with the result of blocking work, done while `turn` is held. `context` precedes its error."""
-        services.start(self._reply_from_thread, services, turn, work, context)
+        """Replies with the result of blocking work, done while `lock` is held. `context` precedes its error."""
 
-    async def _reply_from_thread(
-        self: Query[NodeQuery[A]],
-        services: Services,
-        turn: AbstractAsyncContextManager[Any],
-        work: Callable[[], A],
-        context: str,
-    ) -> None:
-        try:
-            async with turn:
-                answer = await services.in_thread(work)
-        except (OSError, ValueError, NoThreadError) as error:
-            with services.locked():
-                self.fail(f"{context}{error}")
-        except Exception:
-            with services.locked(), self.reading():
-                raise
-        else:
-            with services.locked(), self.reading():
-                self.reply(answer)
+        async def run() -> A:
+            try:
+                async with lock:
+                    return await services.in_thread(work)
+            except (OSError, ValueError, NoThreadError) as error:
+                raise ValueError(f"{context}{error}") from None
+
+        services.start(lambda: self.reply_from_task(services, run()))
 
 
 class QueryServer:

@@ -11,7 +11,7 @@ effects.
 | a primary copy whose owner survives | moves to a node that has a copy, else to the one that was given least |
 | owners of objects that others hold | transfer ownership once they are idle |
 | a copy of a durable actor's state | is replaced by one on another node (`durable/node/`) |
-| a copy of a submitted job's output | is sent to a head (`raylet/admin/job_log_handover.py`) |
+| a copy of a submitted job's output | is sent to a head (`raylet/admin/job_logs.py`) |
 | the files that a job has written | are sent to another node (`raylet/admin/job_file_handover.py`) |
 | a connected driver | is waited for until `tasks_ms`, if at all |
 

@@ -13,8 +13,7 @@ from ftray.base.wire.queries import TypedQuery
 from ftray.base.wire.wait_queries import FactsWanted, Notice, ProcessFactsWanted, Spilled
 from ftray.exceptions import FtrayError
 from ftray.owner.shell.core import get_core
-from ftray.raylet.admin.driver_notices import Delivery
-from ftray.raylet.admin.spill_hints import SpilledForOwner
+from ftray.raylet.admin.notices import Delivery
 from ftray.worker.assembly import introspector
 
 
@@ -23,7 +22,7 @@ def declared_in(module):
     return [kind for kind in classes if kind.__module__ == module.__name__]
 
 
-OF_NODES = [*declared_in(node_queries), FactsWanted, Delivery, SpilledForOwner]
+OF_NODES = [*declared_in(node_queries), FactsWanted, Delivery]
 OF_PROCESSES = [*declared_in(process_queries), ProcessFactsWanted, Notice, Spilled]
 
 

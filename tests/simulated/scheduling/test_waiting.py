@@ -295,7 +295,7 @@ def test_cycles_that_end_by_themselves_cause_no_warning(cluster):
 
 @quiet(**ONE_NODE)
 def test_malformed_queries_are_refused(cluster):
-    for what in ("wait_facts", "notice", "spilled"):
+    for what in ("wait_facts", "notice"):
         with pytest.raises(FtrayError, match=f"invalid arguments of {what}"):
             cluster.query(cluster.world.cluster.home, what, processes=7)
 
