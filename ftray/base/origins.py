@@ -61,3 +61,10 @@ def file_of(module: object) -> str:
     """Returns the path of a module, or an empty string."""
     file = namespace_of(module).get("__file__")
     return file if isinstance(file, str) else ""
+
+
+def import_root(module: str, path: str) -> str:
+    """Returns the entry of the import path under which a module has this file or folder."""
+    for _ in range(1 + module.count(".") + os.path.basename(path).startswith("__init__.")):
+        path = os.path.dirname(path)
+    return path

@@ -93,7 +93,7 @@ class JobLink(msgspec.Struct, frozen=True):
 
     def check_checkpoint_dir(self, location: str, session_dir: str) -> None:
         """Warns of a checkpoint directory that cannot outlive this node."""
-        from ftray.features.checkpoints.lifetimes import why_lost
+        from ftray.features.checkpoints.locations import why_lost
 
         temporary = (session_dir, self.folder) if self.has_working_dir and self.folder else (session_dir,)
         if why := why_lost(location, temporary, self.may_restart, self.has_other_machines):

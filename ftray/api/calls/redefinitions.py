@@ -27,10 +27,11 @@ from weakref import WeakSet
 from ftray.base import system
 from ftray.base.config import Config
 from ftray.base.origins import namespace_of
+from ftray.base.serialization.class_skeletons import is_importable
 from ftray.base.serialization.instructions import names_changed_by, reads_to_fill, uses_of_globals
 from ftray.base.serialization.pickler import is_ndarray, registered
 from ftray.base.serialization.places import UNBOUND, container_type, space_of
-from ftray.base.serialization.reached_code import CACHED_FUNCTION, WRAPPED, is_of_library, is_sent_by_value
+from ftray.base.serialization.reached_code import CACHED_FUNCTION, WRAPPED, is_of_library
 
 log = logging.getLogger("ftray.worker")
 
@@ -264,7 +265,7 @@ class Watch:
     def _add_code_of(self, values: Iterable[Any]) -> None:
         for value in values:
             code = value if issubclass(type(value), FunctionType | type) else type(value)
-            if id(code) not in self.holders and _may_be_of_script(code) and is_sent_by_value(code):
+            if id(code) not in self.holders and _may_be_of_script(code) and not is_importable(code):
                 self.holders[id(code)] = code
                 if type(code) is FunctionType:
                     self._add_function(code)

@@ -14,10 +14,15 @@ from typing import Any
 from ftray.api.checkpoints.evidence import code_hasher, substitute
 from ftray.base.hash_seed import SEED_VARIABLE, format_seed
 from ftray.features.checkpoints.calls import History, Key
-from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, combine
+from ftray.features.checkpoints.fingerprint import (
+    Fingerprinter,
+    UnstableError,
+    VersionedFingerprinter,
+    combine,
+    inputs_of,
+)
 from ftray.features.checkpoints.first_keys import FirstFingerprinter
 from ftray.features.checkpoints.tally import NOT_STORED, Profile, profile_record, why_missing
-from ftray.features.checkpoints.versions import VersionedFingerprinter, inputs_of
 from ftray.owner.shell.core import Core
 from ftray.runtime_env import decode
 

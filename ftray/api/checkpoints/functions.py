@@ -39,7 +39,14 @@ from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.exceptions import SerializationError
 from ftray.features.checkpoints import class_ids, results
 from ftray.features.checkpoints.calls import Call, Function
-from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, class_name, combine, encode_plain
+from ftray.features.checkpoints.fingerprint import (
+    Fingerprinter,
+    UnstableError,
+    VersionedFingerprinter,
+    class_name,
+    combine,
+    encode_plain,
+)
 from ftray.features.checkpoints.footprints.cached_files import Cache
 from ftray.features.checkpoints.footprints.traces import Trace, Tracer, has_traced_parent
 from ftray.features.checkpoints.formats import Large
@@ -52,7 +59,6 @@ from ftray.features.checkpoints.session import Checkpoints, checkpoints_of, unti
 from ftray.features.checkpoints.store import CheckpointStore
 from ftray.features.checkpoints.stubs import Stub
 from ftray.features.checkpoints.tally import decode_profile
-from ftray.features.checkpoints.versions import VersionedFingerprinter
 from ftray.features.checkpoints.watching import Note
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import enum
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from math import inf
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -43,6 +44,10 @@ UNSAFE_TRIES = 2
 
 K = TypeVar("K")
 V = TypeVar("V")
+SAMPLE_MS = 100
+"""The time between samples. The kernel reports CPU times in steps of 10 ms."""
+SAMPLE_AGE_MAX_MS = 1_000
+FREE_CPUS_MIN = 0.85
 
 
 class Phase(enum.Enum):
@@ -391,3 +396,23 @@ def _extend(modules: dict[str, None], more: Iterable[str], size_max: int = PRELO
     for module in more:
         if len(modules) < size_max:
             modules[module] = None
+
+
+class IdleCpu:
+    """Tells from the CPU times of a node's processes whether a library server's imports would slow them down. Counting
+    the workers that run at one instant would not do: between short tasks they wait, and their driver is busy."""
+
+    def __init__(self) -> None:
+        self._used_s: Mapping[int, float] = {}
+        self._sampled_ms = -inf
+
+    def is_due(self, now_ms: float) -> bool:
+        return now_ms - self._sampled_ms >= SAMPLE_MS
+
+    def on_sample(self, used_s: Mapping[int, float], cpus: int, now_ms: float) -> bool:
+        """Takes the CPU time of each process, by pid. Returns whether a CPU was free since a recent sample."""
+        elapsed_ms = now_ms - self._sampled_ms
+        busy_s = sum(max(0.0, seconds - self._used_s.get(pid, 0.0)) for pid, seconds in used_s.items())
+        self._used_s = used_s
+        self._sampled_ms = now_ms
+        return elapsed_ms <= SAMPLE_AGE_MAX_MS and cpus - busy_s * 1000 / elapsed_ms >= FREE_CPUS_MIN

@@ -293,7 +293,7 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
         hooks = [
             (base, vars(base)["__init_subclass__"])
             for base in dict.fromkeys(base for each in _classes_in(arguments) for base in each.__mro__)
-            if "__init_subclass__" in vars(base) and not cloudpickle._should_pickle_by_reference(base)
+            if "__init_subclass__" in vars(base) and not is_importable(base)
         ]
         try:
             for base, _ in hooks:

@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
-from ftray.base.origins import file_of, namespace_of
+from ftray.base.origins import file_of, import_root, namespace_of
 
 MAGIC = b"\xffV"
 PACKAGES_MAX = 32
@@ -193,9 +193,7 @@ def _loaded_version(package: str) -> str:
 @lru_cache(maxsize=1024)
 def _installed_version(package: str, file: str) -> str:
     """The version of the distribution that provides the package at `file`, or an empty string."""
-    root = file
-    for _ in range(1 + package.count(".") + os.path.basename(file).startswith("__init__.")):
-        root = os.path.dirname(root)
+    root = import_root(package, file)
     name = package.replace(".", "_").lower()
     beside = _distributions_in(root)
     if name in beside:

@@ -1,6 +1,6 @@
 """Walks the user's code: finds the functions that a function or class reaches, and the variables of that code.
 
-Role: pure. It inspects live objects and runs none of their code.
+Role: shell; it inspects live objects and runs none of their code.
 
 The walk follows globals, attributes of the user's modules, closures, defaults, wrappers and classes. A variable is
 named by its kind, scope and name, which are the same in every process, also for code that was sent by value. Durable
@@ -21,9 +21,9 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
-from cloudpickle import cloudpickle
 
 from ftray.base.origins import is_users_file, is_users_module, namespace_of
+from ftray.base.serialization.class_skeletons import is_importable
 from ftray.base.serialization.instructions import codes_of
 from ftray.base.serialization.places import UNBOUND, space_of
 
@@ -98,14 +98,10 @@ def functions_in(value: Any) -> list[FunctionType]:
     return [each for name in WRAPPED.get(type(value), ()) for each in functions_in(getattr(value, name, None))]
 
 
-def is_sent_by_value(code: FunctionType | type) -> bool:
-    return not cloudpickle._should_pickle_by_reference(code)  # noqa: SLF001
-
-
 def is_of_library(cls: type) -> bool:
     """Whether a class comes with Python, ftray or an installed package."""
     module = str(cls.__module__)
-    return not (is_users_module(module) or (module in _CLASS_MAKERS and is_sent_by_value(cls)))
+    return not (is_users_module(module) or (module in _CLASS_MAKERS and not is_importable(cls)))
 
 
 class UserCode:

@@ -6,12 +6,13 @@ Role: shell, a part of `fingerprint.py`. It imports no library that the program 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from xxhash import xxh3_128, xxh3_128_digest
+from xxhash import xxh3_128_digest
+
+from ftray.features.checkpoints.formats import digest_of
 
 _OUTPUT_PACKAGES = frozenset(("loguru", "structlog", "rich", "tqdm"))
 _RANDOM_GENERATORS = frozenset(
@@ -109,7 +110,7 @@ def _fixed_size_values(arrow: Any, kind: Any, chunks: list[Any]) -> list[Any] | 
         return [_bitmap_digest(arrow, [chunk.fill_null(False) if chunk.null_count else chunk for chunk in chunks])]
     if types.is_primitive(kind) or types.is_decimal(kind) or types.is_fixed_size_binary(kind):
         width = kind.bit_width // 8
-        return [_digest(x.buffers()[1].slice(x.offset * width, len(x) * width) for x in chunks if width)]
+        return [digest_of(x.buffers()[1].slice(x.offset * width, len(x) * width) for x in chunks if width)]
     if types.is_struct(kind):
         fields = [[chunk.field(index) for chunk in chunks] for index in range(kind.num_fields)]
         return [_column(arrow, each[0].type, each) for each in fields]
@@ -139,21 +140,14 @@ def _variable_size_values(arrow: Any, kind: Any, chunks: list[Any]) -> list[Any]
         if is_list or last > first:
             contents.append((chunk.values if is_list else buffers[2]).slice(first, last - first))
     of_lengths = _column(arrow, lengths[0].type, lengths)
-    return [of_lengths, _column(arrow, contents[0].type, contents) if is_list else _digest(contents)]
-
-
-def _digest(buffers: Iterable[Any]) -> bytes:
-    digest = xxh3_128()
-    for buffer in buffers:
-        digest.update(buffer)
-    return digest.digest()
+    return [of_lengths, _column(arrow, contents[0].type, contents) if is_list else digest_of(contents)]
 
 
 def _bitmap_digest(arrow: Any, chunks: list[Any]) -> bytes:
     joined = arrow.concat_arrays(chunks)
     whole, rest = divmod(len(joined), 8)
     data = memoryview(joined.buffers()[1]).cast("B")
-    return _digest((data[:whole], bytes([data[whole] & ((1 << rest) - 1)] if rest else ())))
+    return digest_of((data[:whole], bytes([data[whole] & ((1 << rest) - 1)] if rest else ())))
 
 
 def _ipc_digest(arrow: Any, chunk: Any) -> bytes:

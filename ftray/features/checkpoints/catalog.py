@@ -14,12 +14,11 @@ import msgspec
 
 from ftray.exceptions import CheckpointError
 from ftray.features.checkpoints import formats
-from ftray.features.checkpoints.deadlines import BoundedStorage
+from ftray.features.checkpoints.deadlines import BoundedStorage, result_of
 from ftray.features.checkpoints.directory import cause_of
-from ftray.features.checkpoints.formats import FormatError, LogReader
-from ftray.features.checkpoints.log_index import WHOLE_BYTES_MAX
+from ftray.features.checkpoints.formats import FormatError
 from ftray.features.checkpoints.log_merger import DISCARD_S, DISCARDED_MAX
-from ftray.features.checkpoints.merging import Log
+from ftray.features.checkpoints.merging import WHOLE_BYTES_MAX, Log
 from ftray.features.checkpoints.spilling_map import SpillingMap
 from ftray.features.checkpoints.storage import Stat, Storage, shown
 
@@ -66,10 +65,10 @@ def _summarize(storage: BoundedStorage, files: Files) -> Summary:
     seen = SpillingMap()
     replaced: set[bytes] = set()
 
-    def fetch(name: str) -> tuple[Stat, bytes | None]:
+    def fetch(name: str) -> tuple[Stat, Log | None]:
         stat = files[name] or storage.storage.stat(name)
-        is_wanted = name.endswith(".log") and stat.size <= WHOLE_BYTES_MAX and formats.log_id(name) not in replaced
-        return stat, storage.storage.read(name, 0, stat.size) if is_wanted else None
+        is_wanted = name.endswith(".log") and formats.log_id(name) not in replaced
+        return stat, storage.open_log(name, stat.size) if is_wanted else None
 
     names = sorted(files, key=lambda name: files[name] or Stat(0, 0), reverse=True)
     unread = set(names)
@@ -77,16 +76,12 @@ def _summarize(storage: BoundedStorage, files: Files) -> Summary:
         for name, outcome in storage.each(fetch, names, WHOLE_BYTES_MAX):
             unread.remove(name)
             try:
-                if isinstance(outcome, Exception):
-                    raise outcome
-                (size, stamp), data = outcome
+                (size, stamp), log = result_of(outcome)
                 summary.size_bytes += size
                 summary.files += 1
                 summary.updated_s = max(summary.updated_s, stamp / 1e9)
-                if name.endswith(".log") and formats.log_id(name) not in replaced:
-                    in_pieces = LogReader(partial(storage.read, name), size, WHOLE_BYTES_MAX)
-                    reader = in_pieces if data is None else formats.reader_of(data)
-                    replaced.update(_count(name, reader, size, summary, seen))
+                if log is not None and formats.log_id(name) not in replaced:
+                    replaced.update(_count(log, summary, seen))
             except FileNotFoundError:
                 pass  # merged or deleted meanwhile
             except FormatError as error:
@@ -99,9 +94,8 @@ def _summarize(storage: BoundedStorage, files: Files) -> Summary:
     return summary
 
 
-def _count(name: str, reader: LogReader, size: int, summary: Summary, seen: SpillingMap) -> list[bytes]:
+def _count(log: Log, summary: Summary, seen: SpillingMap) -> list[bytes]:
     """Returns the ids of the logs that this one replaces."""
-    log = Log(name, reader, size)
     for _, _, key, _ in log:
         if not key.startswith(formats.AUXILIARY_PREFIX) and seen.get(key) is None:
             seen.set(key, b"")
@@ -154,7 +148,7 @@ def delete_checkpoints(
     if not functions:
         delete_files(bounded, list(filter(formats.is_run_name, listing)))
         with suppress(OSError):
-            bounded.call(partial(storage.delete, formats.PROBE_NAME))
+            bounded.delete(formats.PROBE_NAME)
     return answer
 
 

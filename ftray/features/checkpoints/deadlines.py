@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from ftray.base import system
 from ftray.base.wire.threads import start_thread
 from ftray.features.checkpoints import formats
+from ftray.features.checkpoints.merging import WHOLE_BYTES_MAX, Log
 from ftray.features.checkpoints.storage import Chunks, Stat, Storage
 
 T = TypeVar("T")
@@ -41,6 +42,13 @@ def _outcome(request: Callable[[], T]) -> T | Exception:
         return request()
     except Exception as error:
         return error
+
+
+def result_of(outcome: T | Exception) -> T:
+    """Returns the result of a request of `each`, or raises its error."""
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
 
 
 def _start(work: Callable[[], object]) -> None:
@@ -136,6 +144,13 @@ class BoundedStorage:
 
     def read(self, name: str, offset: int, count: int) -> bytes:
         return self.call(partial(self.storage.read, name, offset, count), count)
+
+    def delete(self, name: str) -> None:
+        self.call(partial(self.storage.delete, name))
+
+    def open_log(self, name: str, size: int) -> Log:
+        """A request for `each`, which bounds its time. A large log is read later, while it is iterated."""
+        return Log(name, size, partial(self.read, name) if size > WHOLE_BYTES_MAX else self.storage.read(name, 0, size))
 
     def write(self, name: str, chunks: Chunks) -> None:
         """Creates the directory again if it was removed."""

@@ -25,6 +25,11 @@ def cause_of(error: BaseException) -> str:
     return hide_credentials(str(getattr(error, "strerror", None) or error) or type(error).__name__)
 
 
+def problem_of(error: Exception) -> str:
+    """Says why a file cannot be used, in words that follow its name."""
+    return str(error) if isinstance(error, formats.FormatError) else f"cannot be read ({cause_of(error)})"
+
+
 def remedy_for(error: OSError) -> str:
     if is_full(error):
         return "Free some space there"
@@ -54,9 +59,8 @@ class Directory:
             log.warning("%s", text)
 
     def warn_unusable(self, function: str, name: str, error: Exception) -> None:
-        problem = str(error) if isinstance(error, formats.FormatError) else f"cannot be read ({cause_of(error)})"
-        text = f"the checkpoint {shown(self.storage)}/{name} {problem}: the affected calls of {function} run again"
-        self.warn(function, "read", text)
+        text = f"the checkpoint {shown(self.storage)}/{name} {problem_of(error)}"
+        self.warn(function, "read", f"{text}: the affected calls of {function} run again")
 
     # --- outages ------------------------------------------------------------------------------------------------------
 

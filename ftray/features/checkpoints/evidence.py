@@ -22,8 +22,9 @@ import msgspec
 from ftray.features.checkpoints import packages, watching
 from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError
 from ftray.features.checkpoints.outline import CONSTANT, Reference
+from ftray.features.checkpoints.packages import read
 from ftray.features.checkpoints.reach import Reach
-from ftray.features.checkpoints.sources import Loaded, Modules, read
+from ftray.features.checkpoints.sources import Loaded, Modules
 from ftray.features.checkpoints.watching import Note, Place, Watcher
 from ftray.runtime_env import THREAD_VARIABLES
 

@@ -35,11 +35,12 @@ from itertools import takewhile
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from cloudpickle import cloudpickle
 from xxhash import xxh3_128_digest
 
+from ftray.base.serialization.class_skeletons import is_importable
 from ftray.base.serialization.libraries import array_attributes, has_numpy_pickle, reduce_by_content
 from ftray.base.serialization.pickler import registered
+from ftray.base.serialization.reached_code import closure_values
 from ftray.base.serialization.reductions import MARSHAL_VERSION, PROTOCOL, SCALARS
 from ftray.features.checkpoints.bytecode import Summary, Use, summarize
 from ftray.features.checkpoints.canonical_forms import canonical_form
@@ -60,8 +61,8 @@ _STATELESS = (
     weakref.WeakSet, types.GetSetDescriptorType, types.MemberDescriptorType,
 )  # fmt: skip
 _DICT_VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
-_DYNAMIC = frozenset(("globals", "eval", "exec"))
-_EVALUATING = _DYNAMIC | {"query", "evaluate", "locals"}
+DYNAMIC = frozenset(("globals", "eval", "exec"))
+_EVALUATING = DYNAMIC | {"query", "evaluate", "locals"}
 _IN_QUERY = re.compile(r"@(\w+)")
 _CONTAINERS: set[type] = {tuple, list, dict, set, frozenset, types.SimpleNamespace, OrderedDict, defaultdict}
 _HEAP_TYPE = 1 << 9
@@ -113,7 +114,7 @@ def _is_generated(function: Any) -> bool:
 def _is_imported(value: Any) -> bool:
     """Whether a worker imports a module, function or class, rather than receiving it."""
     try:
-        return bool(cloudpickle._should_pickle_by_reference(value))  # noqa: SLF001
+        return is_importable(value)
     except Exception:
         return False
 
@@ -312,11 +313,11 @@ class Fingerprinter:
         for use in (*summary.globals, *(Use((name,), False) for name in named)):
             if (name := use.chain[0]) not in variables:
                 self.calls_hash |= name == "hash" and user != "__hash__"
-                parts.append(self._whole_module(module) if name in _DYNAMIC else b"builtin")
+                parts.append(self._whole_module(module) if name in DYNAMIC else b"builtin")
                 continue
             value = variables[name]
             whole = hidden and (
-                not isinstance(value, ModuleType) or any(x.chain[0] in _DYNAMIC for x in summary.globals)
+                not isinstance(value, ModuleType) or any(x.chain[0] in DYNAMIC for x in summary.globals)
             )
             home = module if self._ambient else ""
             parts.append(self._used(Use((name,), False) if whole else use, value, home, f"the global %r of {user}"))
@@ -509,3 +510,31 @@ class Fingerprinter:
             return self._tagged("named", (kind, reduced, own))
         parts = [list(part) if index in (3, 4) and part is not None else part for index, part in enumerate(reduced)]
         return self._tagged("object", (kind, *parts))  # Parts 3 and 4 were iterators of its items.
+
+
+# --- tasks with a `checkpoint_version` --------------------------------------------------------------------------------
+
+
+def inputs_of(function: Any) -> tuple[Any, ...]:
+    """The module of a function, and the values in its closure."""
+    return getattr(function, "__module__", None), *closure_values(function)
+
+
+class VersionedFingerprinter(Fingerprinter):
+    """Hashes for a task whose version stands for all code. Functions, classes and modules count by name; a lambda has
+    none. Data still counts: arguments, and the values in a closure, since several closures share one name."""
+
+    def _definition(self, value: Any, called: bool) -> bytes:
+        if value.__name__ == "<lambda>":
+            return self._once(value)
+        if type(value) is not FunctionType and value not in self.classes:
+            self.classes.append(value)
+        return class_name(value).encode(errors="replace") + (self._once(value) if type(value) is FunctionType else b"")
+
+    def _function(self, function: FunctionType) -> list[bytes]:
+        if function.__name__ == "<lambda>":
+            return self._body(function, own=False)
+        return self._tagged("function", inputs_of(function))
+
+    def _whole_module(self, module: str) -> bytes:
+        return ascii(module).encode()

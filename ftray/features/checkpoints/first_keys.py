@@ -12,10 +12,8 @@ from typing import Any
 
 from ftray.base.serialization.reductions import SCALARS
 from ftray.features.checkpoints.bytecode import summarize
-from ftray.features.checkpoints.fingerprint import Fingerprinter, encode_plain
+from ftray.features.checkpoints.fingerprint import DYNAMIC, Fingerprinter, encode_plain
 from ftray.features.checkpoints.modules import imported_by, version_of
-
-_DYNAMIC = frozenset(("globals", "eval", "exec"))
 
 
 class FirstFingerprinter(Fingerprinter):
@@ -48,7 +46,7 @@ class FirstFingerprinter(Fingerprinter):
             if read[0] in variables:
                 parts.append(self._global(read, variables[read[0]]))
             else:
-                parts.append(self._whole_module(str(variables.get("__name__"))) if read[0] in _DYNAMIC else b"builtin")
+                parts.append(self._whole_module(str(variables.get("__name__"))) if read[0] in DYNAMIC else b"builtin")
         if summary.imports:
             package = variables.get("__package__")
             parts.append(self.sources.digest([x for each in summary.imports for x in imported_by(each, package)]))

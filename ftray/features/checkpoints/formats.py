@@ -6,15 +6,15 @@ Role: pure. No input makes a reader raise anything but `FormatError`, and a dama
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest, xxh3_128
 
 VERSION = 1
 LOG_MAGIC = b"FTRAYLOG"
@@ -94,6 +94,14 @@ _encode = msgspec.msgpack.Encoder().encode
 _records = msgspec.msgpack.Decoder(Record)
 _titles = msgspec.msgpack.Decoder(Title)
 _DECODING_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+def digest_of(chunks: Iterable[Any]) -> bytes:
+    """The XXH3-128 of some buffers, one behind the other."""
+    digest = xxh3_128()
+    for chunk in chunks:
+        digest.update(chunk)
+    return digest.digest()
 
 
 def group_of(function: str) -> str:

@@ -17,8 +17,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from xxhash import xxh3_128
-
 from ftray.base import system
 from ftray.base.requirements import hide_credentials
 from ftray.base.serialization.codec import Serialized, deserialize
@@ -26,7 +24,7 @@ from ftray.exceptions import CheckpointError
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.class_ids import replace_ids
 from ftray.features.checkpoints.deadlines import BoundedStorage
-from ftray.features.checkpoints.directory import cause_of
+from ftray.features.checkpoints.directory import problem_of
 from ftray.features.checkpoints.formats import FormatError, Large
 from ftray.features.checkpoints.locations import open_storage
 from ftray.features.checkpoints.outages import Activity, Outages
@@ -107,10 +105,7 @@ class LargeValues:
         """Makes a value durable, or leaves it with the driver to retry that. None if neither is possible, which the
         driver has counted."""
         chunks = value.chunks()
-        digest = xxh3_128()
-        for chunk in chunks:
-            digest.update(chunk)
-        large = Large(digest.digest(), value.size)
+        large = Large(formats.digest_of(chunks), value.size)
         chunks.insert(0, formats.header(formats.VALUE_MAGIC))
         stored = self._write_here(job, function, large, chunks) or self._upload(job, function, large, chunks)
         return large if stored else None
@@ -245,8 +240,7 @@ class LargeValues:
 
 def _describe(stub: Stub, error: Exception) -> str:
     name = formats.value_name(formats.group_of(stub.function), stub.large.digest)
-    problem = str(error) if isinstance(error, FormatError) else f"cannot be read ({cause_of(error)})"
-    return f"the checkpoint {hide_credentials(stub.job.location)}/{name} of {stub.function} {problem}"
+    return f"the checkpoint {hide_credentials(stub.job.location)}/{name} of {stub.function} {problem_of(error)}"
 
 
 def _read_whole(read: Callable[[int, int], bytes], large: Large) -> mmap.mmap:

@@ -11,15 +11,17 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from struct import Struct
 
 from ftray.base import system
-from ftray.features.checkpoints import formats, merging
+from ftray.features.checkpoints import formats
+from ftray.features.checkpoints.deadlines import result_of
 from ftray.features.checkpoints.directory import Directory
-from ftray.features.checkpoints.formats import FormatError, LogReader
+from ftray.features.checkpoints.formats import FormatError
 from ftray.features.checkpoints.log_merger import LogMerger
+from ftray.features.checkpoints.merging import WHOLE_BYTES_MAX, Log
 from ftray.features.checkpoints.outages import Activity, is_permanent
 from ftray.features.checkpoints.spilling_map import SpillingMap
 from ftray.features.checkpoints.storage import Stat
@@ -27,8 +29,6 @@ from ftray.features.checkpoints.storage import Stat
 OUTAGE_WAIT_S = 5.0
 RETRY_S = 0.25
 LISTINGS_MAX = 5
-WHOLE_BYTES_MAX = 6 << 20
-"""A log up to this size is read with one request, and a larger one in pieces of this size."""
 INDEXED_BYTES_MAX = 200
 """In a folder, a frame up to this size is kept in the index, which saves reading it again."""
 WINDOW_BYTES, WINDOWS_MAX = 128 << 10, 8
@@ -199,12 +199,10 @@ class LogIndex:
         gone: list[str] = []
         failure: OSError | None = None
         wanted = (name for name in names if name in unread)
-        for name, outcome in self._directory.bounded.each(partial(self._fetch, sizes.get), wanted, most):
+        for name, outcome in self._directory.bounded.each(partial(self._open, sizes), wanted, most):
             try:
-                if isinstance(outcome, Exception):
-                    raise outcome
-                parts = self._index(function, name, *outcome) if name in unread else []
-                self._discard_merged(group, parts, unread)
+                log = result_of(outcome)
+                self._discard_merged(group, self._index(function, name, log) if name in unread else [], unread)
             except FileNotFoundError:
                 gone.append(name)
                 continue
@@ -231,23 +229,15 @@ class LogIndex:
         for each in replaced:
             del unread[each]
 
-    def _fetch(self, size_of: Callable[[str], int | None], name: str) -> tuple[int, bytes | None]:
-        """A log's size, and its content unless it is large."""
-        storage = self._directory.storage
-        size = size_of(name) or storage.stat(name).size
-        return size, storage.read(name, 0, size) if size <= WHOLE_BYTES_MAX else None
+    def _open(self, sizes: dict[str, int | None], name: str) -> Log:
+        return self._directory.bounded.open_log(name, sizes[name] or self._directory.storage.stat(name).size)
 
-    def _index(self, function: str, name: str, size: int, data: bytes | None) -> list[bytes]:
+    def _index(self, function: str, name: str, log: Log) -> list[bytes]:
         """Returns the ids of the logs that this one replaces."""
-        if data is None:
-            reader = LogReader(partial(self._directory.bounded.read, name), size, WHOLE_BYTES_MAX)
-        else:
-            reader = formats.reader_of(data)
-        log = merging.Log(name, reader, size)
         for origin, offset, key, frame in log:
             with self._lock:
                 if (entry := self._entries.get(key)) is None or entry[: len(origin)] <= origin:
                     self._set(origin, name, offset, key, frame)
-        if log.is_whole and data is not None:
-            self._merger.add(function, name, data)
+        if log.is_whole and isinstance(log.content, bytes):
+            self._merger.add(function, name, log.content)
         return log.replaced()

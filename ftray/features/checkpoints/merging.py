@@ -12,7 +12,7 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.formats import CONTENT_AT, HEADER_BYTES, TITLE_KEY, LogReader, Title
@@ -24,16 +24,20 @@ FINAL_BYTES = 1 << 20
 """A log of this size is not merged again."""
 MERGED_BYTES_MAX = 4 << 20
 PARTS_MAX = 10_000
+WHOLE_BYTES_MAX = 6 << 20
+"""A log up to this size is read with one request, and a larger one in pieces of this size."""
 _TIER_BITS = 4
 """Sizes in one tier differ by a factor of up to 16."""
 
 
 class Log:
-    """Iterates once over the records of a log: each with its origin, offset, key and frame. Raises FormatError."""
+    """Iterates once over the records of a log: each with its origin, offset, key and frame. Raises FormatError.
+    `content` is its bytes, or the function that reads a piece of them."""
 
-    def __init__(self, name: str, reader: LogReader, size: int) -> None:
+    def __init__(self, name: str, size: int, content: bytes | Callable[[int, int], bytes]) -> None:
         self._id = formats.log_id(name)
-        self._reader = reader
+        self.content = content
+        self._reader = LogReader(content, size, WHOLE_BYTES_MAX) if callable(content) else formats.reader_of(content)
         self._size = size
         self.titles: dict[bytes, Title] = {}
         """The titles by origin. This and the following are set by the iteration."""
@@ -74,7 +78,7 @@ def merge(function: str, created_s: float, logs: Iterable[tuple[str, bytes]]) ->
     sections: dict[bytes, bytes] = {}
     names = []
     for name, data in logs:
-        log = Log(name, formats.reader_of(data), len(data))
+        log = Log(name, len(data), data)
         frames: dict[bytes, list[bytes]] = {}
         try:
             for origin, _, _, frame in log:

@@ -13,12 +13,11 @@ from functools import lru_cache
 from hashlib import blake2b
 from importlib.util import resolve_name
 from pathlib import Path
-from zipimport import zipimporter
 
 from ftray.base.origins import file_of, is_installed_path
 from ftray.base.serialization.package_versions import distribution_version, find_without_importing
 from ftray.features.checkpoints.bytecode import Import
-from ftray.features.checkpoints.packages import installed_root
+from ftray.features.checkpoints.packages import installed_root, read
 
 _STANDARD = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
 
@@ -102,7 +101,8 @@ class Sources:
     def _parse(self, module: str, file: str) -> tuple[bytes, list[tuple[str, bool]]]:
         if not file:
             return b"", []
-        data = _read(module, file)
+        if (data := read(file)) is None:
+            raise OSError(f"{file} cannot be read")
         imports: list[tuple[str, bool]] = []
         try:
             tree = ast.parse(data)
@@ -118,13 +118,3 @@ class Sources:
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 self.strings.add(node.value)
         return blake2b(ast.dump(tree).encode(errors="backslashreplace"), digest_size=16).digest(), imports
-
-
-def _read(module: str, file: str) -> bytes:
-    try:
-        return Path(file).read_bytes()
-    except NotADirectoryError:  # inside a zip file
-        loader = getattr(find_without_importing(module), "loader", None)
-        if not isinstance(loader, zipimporter):
-            raise
-        return loader.get_data(file)

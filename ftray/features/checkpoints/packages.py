@@ -11,10 +11,11 @@ import os
 import sys
 from functools import lru_cache
 from glob import escape, glob
+from zipimport import zipimporter
 
 from xxhash import xxh3_128
 
-from ftray.base.origins import is_installed_path, origin_of
+from ftray.base.origins import import_root, is_installed_path, origin_of
 
 
 def is_exempt(module: str, path: str) -> bool:
@@ -25,9 +26,7 @@ def is_exempt(module: str, path: str) -> bool:
 def installed_root(module: str, path: str) -> tuple[str, str] | None:
     """The name and the folder or file of the installed package that has a module. None for the user's own."""
     parts = module.split(".")
-    root = path
-    for _ in range(len(parts) + os.path.basename(path).startswith("__init__.")):
-        root = os.path.dirname(root)
+    root = import_root(module, path)
     if not path.startswith(os.path.join(root, parts[0])):  # loaded under a name that is not its path
         return (module, path) if is_installed_path(path) else None
     name = module
@@ -41,6 +40,18 @@ def installed_root(module: str, path: str) -> tuple[str, str] | None:
     if not is_installed_path(root) and not _records_of(root, os.path.relpath(place, root), stamp(root)):
         return None
     return name, place
+
+
+def read(path: str) -> bytes | None:
+    """A file, also inside a zip file."""
+    try:
+        try:
+            with open(path, "rb") as file:
+                return file.read()
+        except NotADirectoryError:
+            return zipimporter(os.path.dirname(path)).get_data(path)
+    except (OSError, ImportError, ValueError):
+        return None
 
 
 def stamp(path: str) -> tuple[int, int] | None:
@@ -76,11 +87,7 @@ def _records_of(root: str, relative: str, root_stamp: object) -> list[str]:
 
 
 def _lines(path: str) -> list[str]:
-    try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read().splitlines()
-    except OSError:
-        return []
+    return (read(path) or b"").decode(errors="replace").splitlines()
 
 
 def content_digest(name: str, place: str) -> bytes:

@@ -18,7 +18,7 @@ from ftray.base.wire.progress_queries import PART_BYTES, Checkpoint
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.deadlines import ANSWER_S
 from ftray.features.checkpoints.directory import Directory, cause_of
-from ftray.features.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError
+from ftray.features.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError, digest_of
 from ftray.features.checkpoints.pacing import PacedChanges
 from ftray.owner.tasks.progress_values import KEYED
 
@@ -30,15 +30,8 @@ KEYED_HEADER = formats.header(PROGRESS_MAGIC, 2)
 def _name(checkpoint: Checkpoint, call: str) -> str:
     function, key = checkpoint
     if call:
-        key = _digest((key, call.encode()))
+        key = digest_of((key, call.encode()))
     return formats.progress_name(formats.group_of(function), key)
-
-
-def _digest(parts: Sequence[bytes]) -> bytes:
-    digest = xxh3_128()
-    for part in parts:
-        digest.update(part)
-    return digest.digest()
 
 
 class ProgressFiles:
@@ -56,7 +49,7 @@ class ProgressFiles:
     def _write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None:
         header = KEYED_HEADER if parts[0].startswith(KEYED) else formats.header(PROGRESS_MAGIC)
         try:
-            self._storage.write(_name(checkpoint, call), (header, _digest(parts), *parts))
+            self._storage.write(_name(checkpoint, call), (header, digest_of(parts), *parts))
         except OSError as error:
             text = f"the progress of {checkpoint[0]} cannot be written to the checkpoint directory: {cause_of(error)}"
             self._warn(checkpoint[0], "save_progress", f"{text}. This run keeps it, but a later one may start earlier")
@@ -75,7 +68,7 @@ class ProgressFiles:
             for offset in range(start, size, PART_BYTES):
                 data = self._storage.read(name, offset, PART_BYTES)
                 digest.update(data)
-                parts.append(partial(self._read_part, name, offset, _digest([data])))
+                parts.append(partial(self._read_part, name, offset, digest_of([data])))
             if digest.digest() != head[HEADER_BYTES:]:
                 raise FormatError("is damaged")
         except FileNotFoundError:
@@ -88,7 +81,7 @@ class ProgressFiles:
 
     def _read_part(self, name: str, offset: int, digest: bytes) -> bytes:
         data = self._storage.read(name, offset, PART_BYTES)
-        if _digest([data]) != digest:
+        if digest_of([data]) != digest:
             raise OSError(f"{name} has changed while it was read")
         return data
 
@@ -98,4 +91,4 @@ class ProgressFiles:
 
     def _delete(self, name: str) -> None:
         with suppress(OSError):
-            self._storage.call(partial(self._storage.storage.delete, name))
+            self._storage.delete(name)

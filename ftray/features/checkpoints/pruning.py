@@ -30,11 +30,10 @@ from ftray.base import system
 from ftray.exceptions import CheckpointError
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.catalog import Files, delete_files, groups_in, list_files
-from ftray.features.checkpoints.deadlines import BoundedStorage
-from ftray.features.checkpoints.directory import cause_of
-from ftray.features.checkpoints.formats import AUXILIARY_PREFIX, CONTENT_AT, FormatError, Large, LogReader, Title
-from ftray.features.checkpoints.log_index import WHOLE_BYTES_MAX
-from ftray.features.checkpoints.merging import Log
+from ftray.features.checkpoints.deadlines import BoundedStorage, result_of
+from ftray.features.checkpoints.directory import cause_of, problem_of
+from ftray.features.checkpoints.formats import AUXILIARY_PREFIX, CONTENT_AT, FormatError, Large, Title
+from ftray.features.checkpoints.merging import WHOLE_BYTES_MAX, Log
 from ftray.features.checkpoints.outages import is_full
 from ftray.features.checkpoints.run_recorder import SILENCE_S, is_running, this_driver
 from ftray.features.checkpoints.runs import Driver, Run, decode_run, encode_run, find_obsolete, split_tags
@@ -70,16 +69,9 @@ class _Function:
         return {name: (stat or self._storage.stat(name)).size for name, stat in files.items() if name.endswith(".log")}
 
     def _logs(self, names: list[str]) -> Iterator[tuple[str, Log]]:
-        def fetch(name: str) -> LogReader:
-            size = self._sizes[name]
-            if size > WHOLE_BYTES_MAX:
-                return LogReader(partial(self._storage.read, name), size, WHOLE_BYTES_MAX)
-            return formats.reader_of(self._storage.storage.read(name, 0, size))
-
-        for name, outcome in self._storage.each(fetch, names, WHOLE_BYTES_MAX):
-            if isinstance(outcome, Exception):
-                raise outcome
-            yield name, Log(name, outcome, self._sizes[name])
+        storage = self._storage
+        for name, outcome in storage.each(lambda x: storage.open_log(x, self._sizes[x]), names, WHOLE_BYTES_MAX):
+            yield name, result_of(outcome)
 
     def plan(self, obsolete_tags: set[bytes]) -> None:
         self._sizes = self._log_sizes(self._files)
@@ -186,10 +178,10 @@ def _read_runs(storage: BoundedStorage, listing: Files) -> dict[str, Run]:
             size = (listing[name] or storage.stat(name)).size
             runs[name] = decode_run(storage.read(name, 0, min(size, RUN_BYTES_MAX)))
         except (OSError, FormatError) as error:
-            why = str(error) if isinstance(error, FormatError) else f"cannot be read ({cause_of(error)})"
             raise CheckpointError(
                 f"nothing was pruned, because {shown(storage.storage)}/{name}, which says what code a program uses, "
-                f"{why}. Try again. If the file is damaged, delete it and run the directory's programs once more"
+                f"{problem_of(error)}. Try again. If the file is damaged, delete it and run the directory's programs "
+                "once more"
             ) from None
     return runs
 
@@ -252,7 +244,7 @@ def _remove(storage: BoundedStorage, functions: list[_Function], runs: dict[str,
             "use was lost. Run the command again"
         ) from None
     with suppress(OSError):
-        storage.call(partial(storage.storage.delete, formats.PRUNING_NAME))
+        storage.delete(formats.PRUNING_NAME)
 
 
 def _unended_jobs(runs: dict[str, Run]) -> tuple[list[str], list[str]]:

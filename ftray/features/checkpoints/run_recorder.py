@@ -16,12 +16,13 @@ import os
 import re
 import sys
 import warnings
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from xxhash import xxh3_128, xxh3_128_digest
+from xxhash import xxh3_128_digest
 
 from ftray.base import system
 from ftray.base.origins import file_of, is_installed_path
@@ -30,7 +31,6 @@ from ftray.base.wire.threads import start_thread
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.directory import Directory
 from ftray.features.checkpoints.runs import Driver, Run, Variant, decode_run, encode_run, ended_name
-from ftray.features.checkpoints.script_constants import constants_in
 from ftray.features.checkpoints.storage import shown as shown_location
 from ftray.raylet.session import dir_lock
 
@@ -50,6 +50,7 @@ _Definitions = frozenset[tuple[str, bytes]]
 
 _sessions = itertools.count()
 """Each session of a process counts as a program of its own, since it may call other functions."""
+_IMMUTABLE = ast.Constant, ast.Tuple, ast.UnaryOp, ast.BinOp, ast.unaryop, ast.operator, ast.Load
 
 
 def is_running(run: Run) -> bool | None:
@@ -75,11 +76,9 @@ def _read(path: str) -> bytes:
 
 def _hash_sources(script: str) -> bytes:
     folder = os.path.join(os.path.dirname(script), "")
-    digest = xxh3_128()
-    for path in sorted(set(map(file_of, list(sys.modules.values())))):
-        if path.startswith(folder) and path.endswith(".py") and not is_installed_path(path):
-            digest.update(_LINE_WITHOUT_CODE.sub(b"", _read(path)))
-    return digest.digest()
+    paths = sorted(set(map(file_of, list(sys.modules.values()))))
+    own = [path for path in paths if path.startswith(folder) and path.endswith(".py") and not is_installed_path(path)]
+    return formats.digest_of(_LINE_WITHOUT_CODE.sub(b"", _read(path)) for path in own)
 
 
 def _hash_constants(script: str) -> dict[str, bytes]:
@@ -161,7 +160,7 @@ class RunRecorder:
         run.is_finished = self._is_finished
         with suppress(OSError):
             storage.call(partial(storage.storage.write, ended_name(run), (encode_run(run),)))
-            storage.call(partial(storage.storage.delete, name))
+            storage.delete(name)
 
     def _write_heartbeat(self, name: str) -> bool:
         storage = self._directory.bounded
@@ -196,3 +195,28 @@ class RunRecorder:
         for function, tags, definitions in sorted(rows):
             variants.setdefault(function, []).append(Variant(dict(definitions), tags))
         return variants
+
+
+# --- the constants of a script ----------------------------------------------------------------------------------------
+
+
+def constants_in(script: ast.Module) -> dict[str, str]:
+    """Describes the value of each name that the script binds only once, at its top level, to an immutable literal.
+    Only an edit can change these. Any other global may come from a variable or a file."""
+    bindings = Counter(_bound_names(script))
+    constants = {}
+    for statement in script.body:
+        match statement:
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+                if bindings[name] == 1 and all(isinstance(node, _IMMUTABLE) for node in ast.walk(value)):
+                    constants[name] = ast.dump(value)
+    return {} if "*" in bindings else constants
+
+
+def _bound_names(script: ast.Module) -> Iterator[str]:
+    for node in ast.walk(script):
+        match node:
+            case ast.Name(name, ast.Store()) | ast.arg(name):
+                yield name
+            case ast.alias():
+                yield node.asname or node.name

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import NamedTuple
-from zipimport import zipimporter
 
 from ftray.base.origins import file_of
 from ftray.features.checkpoints import packages
 from ftray.features.checkpoints.outline import Outline
+from ftray.features.checkpoints.packages import read
 
 
 class Loaded(NamedTuple):
@@ -27,18 +27,6 @@ class Loaded(NamedTuple):
 
 
 outline_of = lru_cache(maxsize=4096)(Outline)
-
-
-def read(path: str) -> bytes | None:
-    """A file, also inside a zip file."""
-    try:
-        try:
-            with open(path, "rb") as file:
-                return file.read()
-        except NotADirectoryError:
-            return zipimporter(os.path.dirname(path)).get_data(path)
-    except (OSError, ImportError, ValueError):
-        return None
 
 
 class Modules:

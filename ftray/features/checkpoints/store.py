@@ -102,7 +102,7 @@ class CheckpointStore:
                     raise refusal or error from None
         if refusal is None:
             try:
-                directory.bounded.call(partial(self.storage.delete, formats.PROBE_NAME))
+                directory.bounded.delete(formats.PROBE_NAME)
             except OSError as error:
                 self._merger.may_delete &= not (isinstance(error, PermissionError) and is_permanent(error))
         elif is_permanent(refusal) and self._index.is_listed and not self._index.earlier_groups:

@@ -24,7 +24,6 @@ from typing import Any
 from ftray.base import system
 from ftray.base.requirements import hide_credentials
 from ftray.exceptions import CheckpointError
-from ftray.features.checkpoints.client_errors import RANGE_NOT_SATISFIABLE, as_os_error, http_status
 from ftray.features.checkpoints.formats import PROBE_NAME, is_mutable, temporary_name
 from ftray.features.checkpoints.outages import is_about_credentials
 from ftray.features.checkpoints.pacing import RecentChanges
@@ -41,6 +40,11 @@ PIECE_BYTES = 16 << 20
 """A larger file is sent in pieces, instead of being copied whole."""
 RENEW_S = 2.0
 """The least time between two new clients."""
+RANGE_NOT_SATISFIABLE = 416
+_ERRNO_OF_STATUS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT}
+_GCS_FORBIDDEN = "Forbidden: "
+_AZURE_BAD_NAMES = ("InvalidResourceName", "OutOfRangeInput")
+_CAUSES_MAX = 4
 
 
 class Url:
@@ -87,11 +91,11 @@ class Url:
             with self._connection_lock:
                 yield self._fs
         except Exception as error:
-            if self._is_object_store and (is_exiting or is_about_credentials(as_os_error(error))):
+            if self._is_object_store and (is_exiting or is_about_credentials(_as_os_error(error))):
                 self._refused = True  # The interpreter's exit closes clients.
-            if as_os_error(error) is error:
+            if _as_os_error(error) is error:
                 raise
-            raise as_os_error(error) from error
+            raise _as_os_error(error) from error
 
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}"
@@ -135,7 +139,7 @@ class Url:
             try:
                 return bytes(fs.cat_file(self._path(name), start=offset, end=offset + count)) if count else b""
             except Exception as error:
-                if http_status(error) != RANGE_NOT_SATISFIABLE:
+                if _http_status(error) != RANGE_NOT_SATISFIABLE:
                     raise
                 return b""
 
@@ -295,3 +299,37 @@ def _write(fs: Any, path: str, chunks: Chunks) -> None:
         with suppress(Exception):
             file.closed = True  # or its finalizer would commit what was written
         raise
+
+
+# --- the clients' errors ----------------------------------------------------------------------------------------------
+
+
+def _http_status(error: BaseException) -> int:
+    """The status of the reply that an error or its causes report, or 0."""
+    cause: BaseException | None = error
+    for _ in range(_CAUSES_MAX):
+        if cause is None:
+            break
+        response = getattr(cause, "response", None)
+        if isinstance(response, dict):  # botocore
+            return int(response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+        if type(cause) is OSError and str(cause).startswith(_GCS_FORBIDDEN):
+            return 403
+        for field in ("status_code", "code"):
+            if isinstance(status := getattr(cause, field, None), int):
+                return status
+        cause = cause.__cause__
+    return 0
+
+
+def _as_os_error(error: Exception) -> OSError:
+    """Returns the OSError that `Storage` promises for a client's error. s3fs raises the right kinds itself. gcsfs
+    raises a plain OSError for 403, and its own `HttpError` for others. adlfs passes on those of Azure's library."""
+    number = _ERRNO_OF_STATUS.get(_http_status(error))
+    if getattr(error, "error_code", None) in _AZURE_BAD_NAMES:
+        number = errno.ENOENT  # No container has such a name.
+    if isinstance(error, OSError) and (number is None or type(error) is not OSError):
+        return error
+    message = str(error).partition("\nRequestId:")[0]  # Azure adds the whole reply.
+    text = hide_credentials(" ".join(message.split()))
+    return OSError(f"{type(error).__name__}: {text}") if number is None else OSError(number, text)

@@ -32,7 +32,8 @@ from ftray.base.serialization.instructions import codes_of
 from ftray.base.serialization.reached_code import closure_values
 from ftray.features.checkpoints import packages
 from ftray.features.checkpoints.bytecode import summarize
-from ftray.features.checkpoints.sources import Loaded, read
+from ftray.features.checkpoints.packages import read
+from ftray.features.checkpoints.sources import Loaded
 from ftray.owner.shell.runtime.context import current_task
 
 NAME = "name"

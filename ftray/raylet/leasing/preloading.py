@@ -17,8 +17,7 @@ import msgspec
 from ftray.base import system
 from ftray.base.ids import content_hash
 from ftray.base.preload.libraries import is_installed, library_of
-from ftray.base.preload.planner import Load, Planner, Profile, Work
-from ftray.base.preload.spare_cpu import SAMPLE_MS, SpareCpu
+from ftray.base.preload.planner import SAMPLE_MS, IdleCpu, Load, Planner, Profile, Work
 from ftray.base.wire.lease_messages import LibrariesImported
 from ftray.base.wire.messages import WorkerAssigned
 from ftray.base.wire.reactor import Reactor
@@ -91,7 +90,7 @@ class Preloading:
         self._recent: dict[tuple[bytes, str], tuple[Use, Profile]] = {}
         """By the pool's key, the newest last: the kinds of workers that get a spare."""
         self.on_spares_changed: Event[[]] = Event()
-        self._spare_cpu = SpareCpu()
+        self._idle_cpu = IdleCpu()
         self._poll = Debounced(reactor, self._advance)
 
     @property
@@ -343,13 +342,13 @@ class Preloading:
 
     def _has_free_cpu(self, now_ms: float) -> bool:
         """Whether this node's workers and drivers have left a CPU unused since the last poll."""
-        if not self._spare_cpu.is_due(now_ms):
+        if not self._idle_cpu.is_due(now_ms):
             return False
         try:
             used_s = {each.pid: cpu_seconds(each.pid, waited_for=False) for each in self._clients.by_id.values()}
         except OSError:  # out of descriptors
             return False
-        return self._spare_cpu.on_sample(used_s, len(os.sched_getaffinity(0)), now_ms)
+        return self._idle_cpu.on_sample(used_s, len(os.sched_getaffinity(0)), now_ms)
 
 
 def _request_for_spare(job_id: bytes, environment: str, use: Use, profile: Profile) -> Request:

@@ -80,7 +80,6 @@ NOT_SIMULATED = {
     "the evidence of checkpoints, which is about real files and a real interpreter": (
         "features/checkpoints/evidence.py",
         "features/checkpoints/packages.py",
-        "features/checkpoints/sources.py",
         "features/checkpoints/watching.py",
         "features/checkpoints/footprints/descriptors.py",
         "features/checkpoints/footprints/contents.py",
@@ -107,8 +106,7 @@ NOT_SIMULATED = {
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
-    "features/checkpoints/lifetimes.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
-    "features/checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
+    "features/checkpoints/locations.py": {"os.path.expanduser", "os.path.realpath", "psutil.disk_partitions"},
     "features/checkpoints/fingerprint.py": {
         "threading.Lock",
         "threading.RLock",

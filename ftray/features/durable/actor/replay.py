@@ -20,7 +20,7 @@ from typing import Any
 from ftray.base.serialization.libraries import reduce_by_content
 from ftray.base.serialization.reached_code import closure_values
 from ftray.base.serialization.reductions import MARSHAL_VERSION, SCALARS
-from ftray.features.durable.pickling.background import is_asyncio_primitive
+from ftray.features.durable.pickling.reductions import is_asyncio_primitive
 from ftray.owner.shell.objects.refs import ObjectRef
 
 DIGEST_BYTES = 8

@@ -7,7 +7,7 @@ Role: shell, called around each pickle of the state. It never fails a call.
 | a variable that a method writes | from the bytecode (`writes.py`) | at the first commit |
 | a variable that has changed in another way | by a fingerprint of its value | on a schedule, or if its length changes |
 | a variable's value that is in the state too | the pickler's memo adds to its reference count | at each commit |
-| a thread or task | `background.py` | when their number changes, and on the schedule |
+| a thread or task | by what it runs | when their number changes, and on the schedule |
 | a view that is not kept | the pickler reports it | at each commit |
 
 Whatever `__setstate__` mentions is assumed to be restored by it. The schedule counts commits, not time, so that
@@ -29,16 +29,18 @@ import sys
 import threading
 import zlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from types import FunctionType, ModuleType
 from typing import Any
 
-from ftray.base.origins import namespace_of
+from ftray.base.origins import is_users_file, namespace_of
 from ftray.base.serialization import content_digests
 from ftray.base.serialization.by_value import arrivals_of
+from ftray.base.serialization.diagnostics import parts_of
 from ftray.base.serialization.reached_code import Reach, UserCode, Variable, functions_in
-from ftray.features.durable.pickling import background
+from ftray.base.serialization.reductions import SCALARS
 from ftray.features.durable.pickling.memory_table import Loss
-from ftray.features.durable.pickling.paths import paths_of
 from ftray.features.durable.pickling.sentinels import is_sentinel
 from ftray.features.durable.pickling.writes import Writes
 
@@ -59,6 +61,8 @@ _NOT_CALLED = ("__getstate__", "__init_subclass__", "__new__", "__del__", *_REST
 _TASK_STARTERS = frozenset(("create_task", "ensure_future"))
 _STARTERS = _TASK_STARTERS | {"start", "submit"}
 _IN_STATE = "Keep the value in an attribute of `self`, or set it again in `__setstate__`."
+PARTS_MAX = 100_000
+_LEAVES = SCALARS | {bytearray, memoryview, FunctionType, ModuleType}
 
 
 class Audit:
@@ -90,7 +94,7 @@ class Audit:
         """For each text of a loss, how many such losses have been looked at."""
         self._fingerprints = {key: self._fingerprint(each.value) for key, each in self._variables.items()}
         self._arrivals = {key: arrivals_of(each.owner) for key, each in self._variables.items()}
-        self._former_threads = {thread for thread, _ in background.threads(self._user)}
+        self._former_threads = {thread for thread, _ in _threads(self._user)}
         self._watch()
 
     def _watch(self) -> None:
@@ -105,7 +109,7 @@ class Audit:
         if self._sized:
             signs += sum(map(len, self._sized)) << 16
         if self._has_tasks:
-            signs += bool(next(background.tasks(), None)) << 15
+            signs += bool(next(_tasks(), None)) << 15
         return signs
 
     # --- at each commit ----------------------------------------------------------------------------------------------
@@ -157,7 +161,7 @@ class Audit:
                 continue
             self._losses[text] = len(found)
             found = found[:WARNINGS_MAX]
-            paths, _ = paths_of(instance, [x for each in found for x in (each.value, each.other) if x is not None])
+            paths, _ = _paths_of(instance, [x for each in found for x in (each.value, each.other) if x is not None])
             for loss in found:
                 path, other = (paths.get(id(x), f"a {type(x).__name__} in self") for x in (loss.value, loss.other))
                 # The items of one container get one warning.
@@ -166,7 +170,7 @@ class Audit:
     def _check_aliases(self, instance: Any, keys: list[tuple[str, str, str]]) -> None:
         if not keys:
             return
-        paths, complete = paths_of(instance, [self._mutable[key] for key in keys])
+        paths, complete = _paths_of(instance, [self._mutable[key] for key in keys])
         for key in keys:
             value = self._mutable[key]
             variable = self._variables[key]
@@ -207,9 +211,9 @@ class Audit:
     def _check_background(self, instance: Any) -> None:
         if not _STARTERS.isdisjoint(self._restored.names):
             return
-        found = [("thread", *each) for each in background.threads(self._user) if each[0] not in self._former_threads]
+        found = [("thread", *each) for each in _threads(self._user) if each[0] not in self._former_threads]
         if self._has_tasks:
-            found += [("task", *each) for each in sorted(background.tasks(), key=lambda each: each[1])]
+            found += [("task", *each) for each in sorted(_tasks(), key=lambda each: each[1])]
         self._work += threading.active_count()
         for kind, runner, name in found:
             attributes = [key for key, value in getattr(instance, "__dict__", {}).items() if value is runner]
@@ -250,3 +254,84 @@ def _is_copied(value: Any) -> bool:
     if issubclass(kind, _CONTAINERS) or kind is itertools.count or _is_array(value):
         return True
     return kind.__reduce__ is object.__reduce__ and kind.__new__ is object.__new__ and not is_sentinel(value)
+
+
+# --- threads and tasks ------------------------------------------------------------------------------------------------
+
+
+def _threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
+    """Yields each thread that the user's code has started, and the name of what it runs. A thread does not record who
+    started it. It counts if it runs the user's code, or a public function under a default name; libraries give their
+    own threads a name or a private target."""
+    for thread in threading.enumerate():
+        state = vars(thread)
+        target: Any = state.get("function") if isinstance(thread, threading.Timer) else state.get("_target")
+        plain = type(thread) in (threading.Thread, threading.Timer)
+        functions = functions_in(target or type(thread).run)
+        name = functions[0].__qualname__ if functions else getattr(target, "__qualname__", "")
+        ours = bool(functions) and str(functions[0].__module__).startswith("ftray.")
+        public = bool(name) and not any(part.startswith(("_", "<")) for part in name.split("."))
+        unnamed = plain and target is not None and thread.name.startswith("Thread-")
+        if any(map(user.has_function, functions)) or (unnamed and public and not ours):
+            yield thread, name
+
+
+def _all_tasks() -> Iterable[Any]:
+    """Returns the unfinished tasks on this thread's asyncio loop."""
+    asyncio = sys.modules.get("asyncio")
+    try:
+        return () if asyncio is None else asyncio.all_tasks(asyncio.get_event_loop())
+    except RuntimeError:
+        return ()
+
+
+def _tasks() -> Iterator[tuple[Any, str]]:
+    """Yields each of the user's unfinished tasks on this thread's asyncio loop, and the name of what it runs."""
+    for task in _all_tasks():
+        code = getattr(task.get_coro(), "cr_code", None)
+        if code is not None and is_users_file(code.co_filename):
+            yield task, code.co_qualname
+
+
+# --- paths in the state -----------------------------------------------------------------------------------------------
+
+
+def _paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
+    """Finds where objects are in the state, breadth first and within a limit. It runs `__getstate__` and `__reduce__`.
+    Returns the paths that were found, by id, and whether the whole state was searched."""
+    missing = set(map(id, wanted))
+    found = dict[int, str]()
+    complete = True
+    ahead = deque([("self", instance, False)])
+    seen = {id(instance): instance}
+    budget = PARTS_MAX
+    while ahead and missing and budget > 0:
+        path, value, inside = ahead.popleft()
+        if _has_only_scalars(value):
+            continue
+        inside = inside or type(value).__module__.startswith(("pandas", "numpy"))  # Their parts mean nothing to users.
+        # One large container must leave room for the parts after it.
+        parts = list(islice(parts_of(value), share := budget // 2 + 1))
+        budget = budget - len(parts)
+        complete = complete and len(parts) < share
+        for step, part in parts:
+            if id(part) in seen or type(part) in SCALARS:
+                continue
+            seen[id(part)] = part
+            below = path if inside else path + step
+            if id(part) in missing:
+                missing.remove(id(part))
+                found[id(part)] = below
+            if type(part) not in _LEAVES and not isinstance(part, type) and not _is_numeric_array(part):
+                ahead.append((below, part, inside))
+    return found, complete and not ahead
+
+
+def _has_only_scalars(value: Any) -> bool:
+    if type(value) is dict:
+        return SCALARS.issuperset(map(type, value.values())) and SCALARS.issuperset(map(type, value))
+    return type(value) in (list, tuple, set) and SCALARS.issuperset(map(type, value))
+
+
+def _is_numeric_array(value: Any) -> bool:
+    return hasattr(type(value), "__array_interface__") and not getattr(getattr(value, "dtype", None), "hasobject", True)

@@ -6,6 +6,7 @@ Role: shell, a part of the state's pickler.
 from __future__ import annotations
 
 import operator
+import sys
 from importlib import import_module
 from typing import Any
 
@@ -44,3 +45,9 @@ def followed_by(reduced: Any, value: Any, steps: list[Call]) -> tuple[Any, ...]:
 def loaded_by(loader: str, key: tuple[Any, ...], default: Any) -> tuple[Any, ...]:
     """Loads as `loader(key, default)` of `actor_state.py`, which imports the callers of this function."""
     return operator.call, (Call(getattr, _LOADERS, loader), key, default)
+
+
+def is_asyncio_primitive(kind: type) -> bool:
+    """Whether the class is one of asyncio's locks, queues or the like, or a subclass. It does not import asyncio."""
+    mixins = sys.modules.get("asyncio.mixins")
+    return mixins is not None and issubclass(kind, getattr(mixins, "_LoopBoundMixin", ()))

@@ -22,8 +22,8 @@ from ftray.base.serialization.libraries import data_classes
 from ftray.base.serialization.pickler import ValuePickler, context
 from ftray.base.serialization.reductions import PROTOCOL, Call
 from ftray.exceptions import SerializationError
-from ftray.features.durable.pickling.background import is_asyncio_primitive
 from ftray.features.durable.pickling.memory_table import TABLE, Loss, MemoryTable
+from ftray.features.durable.pickling.reductions import is_asyncio_primitive
 from ftray.features.durable.pickling.sentinels import Sentinels
 from ftray.features.durable.pickling.set_layouts import SetFinder
 

@@ -26,9 +26,8 @@ from ftray.features.checkpoints.catalog import delete_checkpoints, list_checkpoi
 from ftray.features.checkpoints.formats import Large, Record
 from ftray.features.checkpoints.locations import open_storage
 from ftray.features.checkpoints.pruning import prune_checkpoints
-from ftray.features.checkpoints.run_recorder import SILENCE_S, RunRecorder
+from ftray.features.checkpoints.run_recorder import SILENCE_S, RunRecorder, constants_in
 from ftray.features.checkpoints.runs import Driver, Run, Variant, encode_run, ended_name, find_obsolete
-from ftray.features.checkpoints.script_constants import constants_in
 from ftray.features.checkpoints.store import CheckpointStore
 
 SAMPLES = Path(__file__).parent / "checkpoint_samples"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.base.preload.spare_cpu import SAMPLE_AGE_MAX_MS, SAMPLE_MS, SpareCpu
+from ftray.base.preload.planner import SAMPLE_AGE_MAX_MS, SAMPLE_MS, IdleCpu
 
 
 @pytest.mark.parametrize(
@@ -17,13 +17,13 @@ from ftray.base.preload.spare_cpu import SAMPLE_AGE_MAX_MS, SAMPLE_MS, SpareCpu
     ],
 )
 def test_a_cpu_is_free_if_the_processes_have_left_one_unused(later, is_free):
-    spare = SpareCpu()
-    assert not spare.on_sample({1: 5.0, 2: 7.0}, 2, 0)
-    assert not spare.is_due(SAMPLE_MS - 1)
-    assert spare.on_sample(later, 2, SAMPLE_MS) == is_free
+    idle = IdleCpu()
+    assert not idle.on_sample({1: 5.0, 2: 7.0}, 2, 0)
+    assert not idle.is_due(SAMPLE_MS - 1)
+    assert idle.on_sample(later, 2, SAMPLE_MS) == is_free
 
 
 def test_an_old_sample_says_nothing_about_the_present():
-    spare = SpareCpu()
-    spare.on_sample({1: 0.0}, 2, 0)
-    assert not spare.on_sample({1: 0.2}, 2, SAMPLE_AGE_MAX_MS + 1)
+    idle = IdleCpu()
+    idle.on_sample({1: 0.0}, 2, 0)
+    assert not idle.on_sample({1: 0.2}, 2, SAMPLE_AGE_MAX_MS + 1)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from ftray.features.checkpoints.lifetimes import file_system_of, why_lost
+from ftray.features.checkpoints.locations import file_system_of, why_lost
 
 MOUNTS = {"/": "ext4", "/shared": "nfs4", "/shared/scratch": "tmpfs"}
 
