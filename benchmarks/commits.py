@@ -18,6 +18,12 @@ from benchmarks.runner import SOURCE
 from ftray.raylet.session import scratch
 
 PACKAGES = ("ftray", "chaos")
+FORMER_NAMES = {
+    "ftray.base": "ftray",
+    "ftray.operations": "ftray",
+    "ftray.raylet.session": "ftray.session",
+}
+"""The names that packages had in 0.3.0. The programs import internal modules of these."""
 
 
 @contextmanager
@@ -31,9 +37,19 @@ def source_of(other: str) -> Iterator[Path]:
         else:
             _extract(other, source)
         shutil.copytree(SOURCE / "benchmarks", source / "benchmarks")
+        if not (source / "ftray" / "base").is_dir():
+            _use_former_names(source / "benchmarks")
         # Compiling on import would add to the first measurement's time and memory.
         compileall.compile_dir(source, quiet=2)
         yield source
+
+
+def _use_former_names(folder: Path) -> None:
+    for path in folder.rglob("*.py"):
+        text = path.read_text(encoding="utf-8")
+        for name, former in FORMER_NAMES.items():
+            text = text.replace(f"from {name}", f"from {former}")
+        path.write_text(text, encoding="utf-8")
 
 
 def _extract(commit: str, folder: Path) -> None:

@@ -10,12 +10,11 @@ import dask.dataframe as dd
 import pandas as pd
 
 from benchmarks.checks import check
+from benchmarks.memory.dask_collections import measured, warm_up
 from benchmarks.memory.run import Run
+from benchmarks.memory.tpch_queries import QUERIES
 from benchmarks.memory.tpch_tables import TABLES
 from benchmarks.rows import VALUE
-
-from .dask_collections import measured, warm_up
-from .tpch_queries import QUERIES
 
 READERS = ("pyarrow.dataset", "pyarrow.parquet", "dask.dataframe.io.parquet.arrow")
 KILL_AT = 0.6

@@ -21,10 +21,9 @@ from benchmarks.processes import pin_to_cpus
 from benchmarks.protocol import Recorder, Request, Sample, load
 from benchmarks.rows import VALUE
 from benchmarks.spot import losses
+from benchmarks.spot.clusters import Cluster, started
 from benchmarks.spot.losses import WORKERS
-
-from .clusters import Cluster, started
-from .programs import STEP_S, STEPS, compute
+from benchmarks.spot.programs import STEP_S, STEPS, compute
 
 
 @dataclass

@@ -11,9 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from benchmarks.checks import check
+from benchmarks.spot.clusters import Cluster, Progress
 from benchmarks.spot.losses import WORKERS
-
-from .clusters import Cluster, Progress
 
 STEPS = 100
 STEP_S = 0.3
