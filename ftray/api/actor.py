@@ -22,7 +22,6 @@ from ftray.api.calls import actor_facts
 from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts
 from ftray.api.calls.adoption import complete_adoption, have_adopted
 from ftray.api.calls.arguments import pack, serialize_watched
-from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import (
     ACTOR_OPTIONS,
     DECLARED_METHOD_OPTIONS,
@@ -31,7 +30,7 @@ from ftray.api.calls.options import (
     labels_of,
     resource_needs,
 )
-from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.placing import is_placed, placing_of, with_fallback
 from ftray.api.calls.redefinitions import Watch, watch_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.entry import OWN_THREADS, get_core, running_core

@@ -16,9 +16,8 @@ import msgspec
 
 from ftray.api.calls.arguments import NOTHING, pack
 from ftray.api.calls.copies import check_nodes
-from ftray.api.calls.fallbacks import with_fallback
 from ftray.api.calls.options import check_task_options, resource_needs, retry_limits, return_count, task_options
-from ftray.api.calls.placing import Placing, is_placed, placing_of
+from ftray.api.calls.placing import Placing, is_placed, placing_of, with_fallback
 from ftray.api.calls.redefinitions import Watch
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute

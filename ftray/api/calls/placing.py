@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from ftray.api.calls.options import check_text
+from ftray.api.calls.options import check_text, resource_needs
 from ftray.api.strategies import (
     NodeAffinitySchedulingStrategy,
     NodeLabelSchedulingStrategy,
@@ -17,8 +17,10 @@ from ftray.api.strategies import (
     rules_of_selector,
 )
 from ftray.base.ids import BUNDLE, GROUP_ID_BYTES, group_resource
-from ftray.base.wire.placement import SPILLS, Where
+from ftray.base.wire.placement import SPILLS, Where, is_driver_node, labels_of
 from ftray.exceptions import UsageTypeError, UsageValueError
+from ftray.owner.shell.core import Core
+from ftray.owner.shell.gcs_queries import node_rows
 from ftray.owner.shell.runtime.state import current
 
 PLACE = 0.001
@@ -148,3 +150,22 @@ def is_placed(options: Mapping[str, Any]) -> bool:
 def _is_unset(strategy: Any) -> bool:
     in_group = isinstance(strategy, PlacementGroupSchedulingStrategy)
     return strategy is None or (in_group and strategy.placement_group == "default")
+
+
+def with_fallback(core: Core, options: Mapping[str, Any], default_cpus: float) -> Mapping[str, Any]:
+    """Applies `fallback_strategy`: returns the options with the first label selector that a live node could serve, or
+    unchanged. The choice is made once for an actor or a set of options, so schedulers and the GCS see one selector."""
+    if not options.get("fallback_strategy"):
+        return options
+    needs = resource_needs(options, default_cpus).items()
+    able = [
+        labels_of(bytes.fromhex(node["NodeID"]), node["Labels"])
+        for node in node_rows(core)
+        if node["Alive"] and not is_driver_node(node["Labels"])
+        if all(node["Resources"].get(name, 0.0) >= amount for name, amount in needs)
+    ]
+    for selector in (options.get("label_selector") or {}, *fallback_selectors(options, "a call")):
+        where = Where(hard=rules_of_selector(selector))
+        if any(where.allows(b"", labels) for labels in able):
+            return {**options, "label_selector": selector}
+    return options
