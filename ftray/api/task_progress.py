@@ -12,13 +12,15 @@ the same calls as several loops do, so only a warning is right for both.
 
 from __future__ import annotations
 
+import dis
 import sys
+from collections.abc import Iterator
+from types import FrameType
 from typing import Any
 
 import msgspec
 
 from ftray.api.calls.progress_client import KeeperClient, KeeperError, LocalClient
-from ftray.api.calls.progress_sites import is_in_loop, place_of
 from ftray.api.entry import running_core
 from ftray.base import system
 from ftray.base.serialization.codec import deserialize, dump_inband, serialize
@@ -34,6 +36,8 @@ KEY_CHARS_MAX = 4096
 _READER = "reader"
 """The entry of a value's JSON line with `_CallProgress.reader`."""
 _SEVERAL = "several loads"
+_RUNNERS = frozenset(("asyncio", "concurrent", "dask", "ftray", "joblib", "threading", "toolz", "trio"))
+"""The packages whose code calls a user's function."""
 
 
 class _Process:
@@ -86,7 +90,7 @@ def save_progress(value: Any, *, key: str | None = None) -> None:
             progress.client.send(progress.values, name)
         except KeeperError as error:
             progress.warn(
-                f"unsafe {place_of(sys._getframe(1))}",
+                f"unsafe {_place_of(sys._getframe(1))}",
                 f"the progress could not be saved safely: {error}. The task continues, but a retry would repeat the "
                 "work since the last save that succeeded",
             )
@@ -103,13 +107,15 @@ def load_progress(default: Any = None, *, key: str | None = None) -> Any:
     progress = _progress_of_caller("load_progress")
     caller = sys._getframe(1)
     if key is None:
-        progress.reader = _SEVERAL if progress.reader else place_of(caller)
+        progress.reader = _SEVERAL if progress.reader else _place_of(caller)
     if (data := progress.values.by_key.get(name)) is None:
         return default
     value, saved_for = _unpack(data)
-    if key is None and (progress.reader == _SEVERAL or saved_for not in ("", progress.reader) or is_in_loop(caller)):
+    if key is None and (
+        progress.reader == _SEVERAL or saved_for not in ("", progress.reader) or _is_reached_in_loop(caller)
+    ):
         progress.warn(
-            f"shared {place_of(caller)}",
+            f"shared {_place_of(caller)}",
             f"load_progress ({caller.f_code.co_filename}, line {caller.f_lineno}) returns a value that may be another "
             "loop's, because the task can load its progress more than once without a key. Give each loop its own "
             "key= in load_progress and save_progress. A loop that reloads its own value on purpose may use any key",
@@ -190,3 +196,34 @@ def _unpack(data: bytes) -> tuple[Any, str]:
     pickled = bytearray(memoryview(data)[end + 1 :])
     class_ids.replace_ids(pickled, class_ids.current_ids(names, ()))
     return deserialize(pickled), reader
+
+
+# --- the code that loads progress without a key -----------------------------------------------------------------------
+
+
+def _place_of(caller: FrameType) -> str:
+    """Names the lines that lead to a call, in a way that edits of other functions do not change."""
+    return " ".join(f"{x.f_code.co_qualname}+{x.f_lineno - x.f_code.co_firstlineno}" for x in _user_frames(caller))
+
+
+def _is_reached_in_loop(caller: FrameType) -> bool:
+    """Whether a loop leads to the call, so that an earlier attempt may have made it for another round."""
+    return any(map(_is_in_loop, _user_frames(caller)))
+
+
+def _user_frames(caller: FrameType) -> Iterator[FrameType]:
+    yield caller
+    frame = caller.f_back
+    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS:
+        yield frame
+        frame = frame.f_back
+
+
+def _is_in_loop(frame: FrameType) -> bool:
+    for step in dis.get_instructions(frame.f_code):
+        if step.opname == "PUSH_EXC_INFO" and sys.version_info >= (3, 12):
+            break  # The exception handlers follow, which jump back without being loops.
+        if "JUMP_BACKWARD" in step.opname and "NO_INTERRUPT" not in step.opname:
+            if step.argval <= frame.f_lasti <= step.offset:
+                return True
+    return False

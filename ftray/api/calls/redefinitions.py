@@ -30,8 +30,14 @@ from ftray.base.origins import namespace_of
 from ftray.base.serialization.class_skeletons import is_importable
 from ftray.base.serialization.instructions import names_changed_by, reads_to_fill, uses_of_globals
 from ftray.base.serialization.pickler import is_ndarray, registered
-from ftray.base.serialization.places import UNBOUND, container_type, space_of
-from ftray.base.serialization.reached_code import CACHED_FUNCTION, WRAPPED, is_of_library
+from ftray.base.serialization.reached_code import (
+    CACHED_FUNCTION,
+    UNBOUND,
+    WRAPPED,
+    container_type,
+    is_of_library,
+    space_of,
+)
 
 log = logging.getLogger("ftray.worker")
 
@@ -96,8 +102,8 @@ def _contents(value: Any) -> Any:
 
 
 class Variable:
-    """A global, closure variable, attribute or item, with the value that it had (`places.py`). `names` are its own name
-    and those of the variables around it."""
+    """A global, closure variable, attribute or item, with the value that it had (`reached_code.py`). `names` are its
+    own name and those of the variables around it."""
 
     def __init__(self, holder: Any, key: Any, names: tuple[Any, ...]) -> None:
         self.holder = holder

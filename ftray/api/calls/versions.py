@@ -27,7 +27,7 @@ from ftray.api.objects import put
 from ftray.base.ids import content_hash
 from ftray.base.serialization.codec import attempt, serialize_function
 from ftray.base.serialization.pickler import ValuePickler
-from ftray.base.serialization.places import UNBOUND
+from ftray.base.serialization.reached_code import UNBOUND
 from ftray.exceptions import SerializationError
 from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.call_sites import call_site

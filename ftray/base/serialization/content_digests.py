@@ -22,7 +22,7 @@ from typing import Any
 from xxhash import xxh3_64_digest
 
 from ftray.base.serialization.pickler import is_ndarray
-from ftray.base.serialization.places import container_type
+from ftray.base.serialization.reached_code import container_type
 from ftray.base.serialization.reductions import MARSHAL_VERSION, SCALARS
 
 SCALARS_PER_UNIT = 8

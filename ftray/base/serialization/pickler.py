@@ -43,7 +43,7 @@ class _Context(threading.local):
     loader: Callable[..., Any] | None = None
     """Creates the references of the value this thread is deserialising."""
     holders: list[Any] | None = None
-    """Of the function that this thread has just unpickled (`places.py`)."""
+    """Of the function that this thread has just unpickled (`reached_code.py`)."""
     is_for_digest = False
     """Whether this thread pickles a value only for its digest. References are then alike, and code has only names."""
 

@@ -6,8 +6,8 @@ The walk follows globals, attributes of the user's modules, closures, defaults, 
 named by its kind, scope and name, which are the same in every process, also for code that was sent by value. Durable
 states store these names for their sentinels, so they must not change.
 
-`api/calls/redefinitions.py` also looks into data, and the hashes of checkpoints are a stored format. So these two go
-their own way through the same parts.
+`api/calls/redefinitions.py` also looks into data, and the hashes of checkpoints are a stored format. So these two have
+walks of their own, from the same parts.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from __future__ import annotations
 import enum
 import functools
 import sys
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from types import FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
@@ -25,7 +26,6 @@ import msgspec
 from ftray.base.origins import is_users_file, is_users_module, namespace_of
 from ftray.base.serialization.class_skeletons import is_importable
 from ftray.base.serialization.instructions import codes_of
-from ftray.base.serialization.places import UNBOUND, space_of
 
 FUNCTIONS_MAX = 1_000
 CACHED_FUNCTION = type(functools.cache(len))
@@ -41,6 +41,9 @@ WRAPPED: dict[type, tuple[str, ...]] = {
 """The attributes in which each of Python's wrappers has its functions."""
 _CLASS_MAKERS = "abc", "types"
 """A class that these modules make for other code has their name as its module."""
+UNBOUND: Any = object()
+"""The value of a variable that does not exist."""
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 
 
 class Variable(msgspec.Struct):
@@ -207,3 +210,65 @@ class Reach:
         elif spaces and (name := vars(value).get("__name__")) and self._user.has_module(str(name)):
             if all(space is not vars(value) for space in spaces):
                 spaces.append(vars(value))
+
+
+# --- reading and setting a variable -----------------------------------------------------------------------------------
+
+
+class _Slot:
+    """What a descriptor stores, used like a dict with one item."""
+
+    __slots__ = ("_instance", "_member")
+
+    def __init__(self, member: Any, instance: object) -> None:
+        self._member = member
+        self._instance = instance
+
+    def get(self, key: Any, default: object) -> Any:
+        try:
+            return self._member.__get__(self._instance)
+        except (AttributeError, ValueError):
+            return default
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._member.__set__(self._instance, value)
+
+    def __delitem__(self, key: Any) -> None:
+        self._member.__delete__(self._instance)
+
+
+def space_of(holder: Any, key: Any) -> Any:
+    """Returns the mapping that has a variable under its key. That of a class is read-only.
+
+    The *holder* and the key are: a dict (also of globals) and the key of an item; a function and the index of a closure
+    cell; or a function, class or instance and the name of an attribute."""
+    kind = type(holder)
+    if kind is dict:
+        return holder
+    if issubclass(kind, type):
+        return vars(holder)
+    if kind is FunctionType and type(key) is int:
+        return _Slot(vars(CellType)["cell_contents"], holder.__closure__[key])
+    member = next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None)
+    if type(member) is MemberDescriptorType or key in ("__defaults__", "__kwdefaults__"):
+        return _Slot(member, holder)
+    return object.__getattribute__(holder, "__dict__")
+
+
+def assign(holder: Any, key: Any, value: Any) -> None:
+    if value is UNBOUND:
+        with suppress(KeyError, AttributeError):
+            if issubclass(type(holder), type):
+                type.__delattr__(holder, key)
+            else:
+                del space_of(holder, key)[key]
+    elif issubclass(type(holder), type):
+        type.__setattr__(holder, key, value)
+    else:
+        space_of(holder, key)[key] = value
+
+
+def container_type(value: Any) -> Any:
+    """The built-in base of a container, whose methods are used in place of a subclass's. None for any other value."""
+    kind = type(value)
+    return next(each for each in _CONTAINERS if issubclass(kind, each)) if issubclass(kind, _CONTAINERS) else None

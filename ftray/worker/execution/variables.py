@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, ref
 from ftray.base.serialization.by_value import arrivals_of, noting_arrivals
 from ftray.base.serialization.codec import deserialize
 from ftray.base.serialization.pickler import context
-from ftray.base.serialization.places import UNBOUND, assign, space_of
+from ftray.base.serialization.reached_code import UNBOUND, assign, space_of
 
 CHANGES = "<changed variables>"
 """The keyword of the hidden argument. The word "ftray" in it would make a worker look for references."""

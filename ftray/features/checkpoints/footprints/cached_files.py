@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from ftray.base import system
 from ftray.base.origins import is_users_module
-from ftray.base.serialization.places import container_type
+from ftray.base.serialization.reached_code import container_type
 from ftray.features.checkpoints.footprints.file_events import Origin, Stack
 from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import File, Footprint

@@ -12,8 +12,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
-from ftray.base.serialization.places import UNBOUND
-from ftray.base.serialization.reached_code import Reach, UserCode, Variable, attribute_of, global_of
+from ftray.base.serialization.reached_code import UNBOUND, Reach, UserCode, Variable, attribute_of, global_of
 from ftray.base.serialization.reductions import Call
 from ftray.features.durable.pickling.reductions import loaded_by
 
