@@ -7,8 +7,6 @@ node reads these, once.
 Rejected: reading the environment wherever a setting is needed (two processes could disagree).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -47,14 +47,15 @@ _WITH_VALUE = frozenset(
     )
 )  # fmt: skip
 _ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz", ".tar")
-_COMMENT = re.compile(r"(?:^|\s)#")
-_WORD = re.compile(r"""(?:"[^"]*+"|'[^']*+'|[^\s"']++|["'])++""")
-_QUOTED = re.compile(r""""([^"]*+)"|'([^']*+)'""")
-_NAME_AT = re.compile(r"[\w.-]++\s*+(?:\[[^\]]*+\])?\s*+@\s*+")
+# Every process imports this module and few use these patterns, so `re` compiles them on first use.
+_COMMENT = r"(?:^|\s)#"
+_WORD = r"""(?:"[^"]*+"|'[^']*+'|[^\s"']++|["'])++"""
+_QUOTED = r""""([^"]*+)"|'([^']*+)'"""
+_NAME_AT = r"[\w.-]++\s*+(?:\[[^\]]*+\])?\s*+@\s*+"
 _AFTER_TARGET = re.compile(r";|\s--")
-_EXTRAS = re.compile(r"\[[\w,. -]*+\]$")
-_USER_INFO = re.compile(r"(?<=://)([^\s/:@]*+:(?!\d++/)\S{0,1024}|[^\s/]{1,4096})(?=@)")
-_SECRET_PARAMETER = re.compile(r"([?&][\w-]{0,32}(?:token|key|secret|password|sig|signature)=)[^\s&#`'\"]+", re.I)
+_EXTRAS = r"\[[\w,. -]*+\]$"
+_USER_INFO = r"(?<=://)([^\s/:@]*+:(?!\d++/)\S{0,1024}|[^\s/]{1,4096})(?=@)"
+_SECRET_PARAMETER = r"(?i)([?&][\w-]{0,32}(?:token|key|secret|password|sig|signature)=)[^\s&#`'\"]+"
 CREDENTIALS_CHARS_MAX = 4200
 """The longest match of `_USER_INFO`, with its context."""
 
@@ -82,7 +83,7 @@ def logical_lines(text: str) -> list[str]:
     parts: list[str] = []
     for physical in (*text.replace("\ufeff", "").splitlines(), ""):
         physical = physical.replace("\xa0", " ").rstrip()
-        comment = _COMMENT.search(physical)
+        comment = re.search(_COMMENT, physical)
         if parts and physical.startswith("--"):  # Ray's client strips the indentation
             parts.append(" ")
         if comment is None and physical.endswith("\\"):
@@ -97,7 +98,8 @@ def logical_lines(text: str) -> list[str]:
 
 def options_in_line(line: str) -> list[Option]:
     """Parses a line that starts with `-`. Backslashes are kept, as in Windows paths."""
-    return options_in([_QUOTED.sub(lambda found: found[1] or found[2] or "", word) for word in _WORD.findall(line)])
+    words = re.findall(_WORD, line)
+    return options_in([re.sub(_QUOTED, lambda found: found[1] or found[2] or "", word) for word in words])
 
 
 def options_in(words: Sequence[str]) -> list[Option]:
@@ -118,11 +120,11 @@ def options_in(words: Sequence[str]) -> list[Option]:
 
 def split_requirement(line: str) -> tuple[str, str, str]:
     """Splits a requirement into `name @ ` if present, its target, and its extras, marker and options."""
-    named = _NAME_AT.match(line)
+    named = re.match(_NAME_AT, line)
     start = named.end() if named else 0
     after = _AFTER_TARGET.search(line, start)
     target = line[start : after.start() if after else None].rstrip()
-    target = _EXTRAS.sub("", target)
+    target = re.sub(_EXTRAS, "", target)
     return line[:start], target, line[start + len(target) :]
 
 
@@ -194,7 +196,7 @@ def normal_name(name: str) -> str:
 
 def secrets_in(text: str) -> list[str]:
     """The passwords and tokens in the URLs of a text."""
-    return [info.partition(":")[2] or info for info in _USER_INFO.findall(text) if info != "git"]
+    return [info.partition(":")[2] or info for info in re.findall(_USER_INFO, text) if info != "git"]
 
 
 @stable_name
@@ -203,13 +205,13 @@ def hide_credentials(text: str, secrets: Iterable[str] = ()) -> str:
     for secret in sorted(secrets, key=lambda each: (-len(each), each)):
         if len(secret) >= 4:  # a shorter one would match inside ordinary words
             text = text.replace(secret, HIDDEN)
-    return _SECRET_PARAMETER.sub(rf"\1{HIDDEN}", _USER_INFO.sub(HIDDEN, text))
+    return re.sub(_SECRET_PARAMETER, rf"\1{HIDDEN}", re.sub(_USER_INFO, HIDDEN, text))
 
 
 def credential_spans(text: str) -> list[tuple[int, int]]:
     """Where the text has credentials of URLs."""
-    users = [match.span() for match in _USER_INFO.finditer(text)] if "@" in text else []
-    return users + [(match.end(1), match.end()) for match in _SECRET_PARAMETER.finditer(text)]
+    users = [match.span() for match in re.finditer(_USER_INFO, text)] if "@" in text else []
+    return users + [(match.end(1), match.end()) for match in re.finditer(_SECRET_PARAMETER, text)]
 
 
 # --- validation -------------------------------------------------------------------------------------------------------

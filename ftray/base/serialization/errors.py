@@ -44,8 +44,8 @@ FULL_VARIABLE = "FTRAY_FULL_TRACEBACKS"
 _TASK = "task"
 _OTHER = "other"
 _ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
-_LOOPS = re.compile(r".*/(asyncio|trio)/\w+\.py")
-_BARE_FRAME = re.compile(r'^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )', re.MULTILINE)
+_LOOPS = r".*/(asyncio|trio)/\w+\.py"
+_BARE_FRAME = r'(?m)^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )'
 """A frame of a traceback without its line of source."""
 
 Link = tuple[str, bytes | None, str, str, str]
@@ -101,7 +101,7 @@ def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
     """
     try:
         kind, function_name, text, pid, node, chain = pickle.loads(payload)
-        text = _BARE_FRAME.sub(_with_line, text)
+        text = re.sub(_BARE_FRAME, _with_line, text)
         cause = _load_chain(chain, text)
         if kind == _TASK:
             if isinstance(cause, UnserializableException) and (differences := describe_differences(chain[0][1] or b"")):
@@ -196,7 +196,7 @@ def _drop_own_frames(captured: TracebackException, exc: BaseException, seen: set
     if id(exc) in seen or len(seen) > 100:
         return
     seen.add(id(exc))
-    before = list(takewhile(lambda frame: _is_own(frame) or _LOOPS.match(frame.filename), captured.stack))
+    before = list(takewhile(lambda frame: _is_own(frame) or re.match(_LOOPS, frame.filename), captured.stack))
     while before and not _is_own(before[-1]):
         before.pop()  # the user's own event loop
     captured.stack[:] = [frame for frame in captured.stack[len(before) :] if not _is_own(frame)]

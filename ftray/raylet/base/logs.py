@@ -50,12 +50,12 @@ STDERR = 2
 
 OPEN_FIRST_MS, OPEN_AGAIN_MS = 100, 1_000
 """The delay before an unterminated line is forwarded, and between its updates."""
-_CURSOR = re.compile(rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])")
+_CURSOR = rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])"
 """Escape sequences other than colours: they move the cursor, clear the screen, or set the title."""
 
 Line = tuple[int, str, int, str]
 """A line as `LogLines` has it: stream, name, pid and text."""
-_JOB = re.compile(rb"[0-9a-f]{8}")
+_JOB = rb"[0-9a-f]{8}"
 
 
 class Source(NamedTuple):
@@ -71,7 +71,7 @@ def shown(line: bytes) -> str:
     if b"\r" in line:
         line = line.rstrip(b"\r").rpartition(b"\r")[2]
     if b"\x1b" in line:
-        line = _CURSOR.sub(b"", line)
+        line = re.sub(_CURSOR, b"", line)
     text = line.decode("utf-8", "replace")
     return _overtyped(text) if "\b" in text else text
 
@@ -136,7 +136,7 @@ class LineSplitter:
                 lines.append((self.source, before[start : start + LINE_BYTES_MAX]))
         if marker:
             name, _, job = name.partition(b"\t")
-            caller = bytes.fromhex(job.decode()) if _JOB.fullmatch(job) else b""
+            caller = bytes.fromhex(job.decode()) if re.fullmatch(_JOB, job) else b""
             self.source = Source(name.decode("utf-8", "replace"), caller)
 
 

@@ -49,7 +49,7 @@ _NOT_CHECKED = re.compile(
     r"FTRAY_(CHAOS|PERF|SIM|TEST|SCREENSHOTS|EXPERIMENTAL_NOSET|ACCEL_ENV_VAR)(_.*)?"  # harnesses, and devices
     r"|FTRAY_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_\d+_.*)"  # Kubernetes, for a service named ftray...
 )
-_LIKE_A_SETTING = re.compile(r"[-+]?[\d._]+(e[-+]?\d+)?|true|false|yes|no|on|off", re.IGNORECASE)
+_LIKE_A_SETTING = r"(?i)[-+]?[\d._]+(e[-+]?\d+)?|true|false|yes|no|on|off"
 
 _DEBUGGER = "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it"
 RAY_VARIABLES = {
@@ -93,7 +93,7 @@ def _misspelt(name: str, value: str) -> Iterator[str]:
 
     known = [each.removeprefix(PREFIX) for each in (*SETTINGS, *sorted(VARIABLES))]
     near = get_close_matches(name.upper().removeprefix(PREFIX), known, 1, cutoff=0.7)
-    if near or _LIKE_A_SETTING.fullmatch(value.strip()):
+    if near or re.fullmatch(_LIKE_A_SETTING, value.strip()):
         hint = f"; did you mean {PREFIX}{near[0]}?" if near else ""
         yield f"{visible(name)} has no effect: ftray has no such variable{hint}"
 

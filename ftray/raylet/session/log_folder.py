@@ -31,7 +31,7 @@ TAIL_BYTES_MAX = 64 << 20
 _BLOCK_BYTES = 1 << 16
 _CHECKED_BYTES = 256
 _SEARCHES_MAX = 5
-_CURSOR = re.compile(r"([0-9a-f]{1,16})-([0-9a-f]{1,15})-([0-9a-f]{1,8})")
+_CURSOR = r"([0-9a-f]{1,16})-([0-9a-f]{1,15})-([0-9a-f]{1,8})"
 
 Pread = Callable[[int, int, int], bytes]
 
@@ -73,7 +73,7 @@ def check_request(name: object, lines: object, offset: object, cursor: object, s
             raise ValueError(f"{what} must be a whole number of at least 0, not {number!r:.80}")
     if type(size_bytes_max) is not int or not 0 < size_bytes_max <= CHUNK_BYTES_MAX:
         raise ValueError(f"one read of a log returns from 1 to {CHUNK_BYTES_MAX} bytes, not {size_bytes_max!r:.80}")
-    if cursor is not None and not (isinstance(cursor, str) and _CURSOR.fullmatch(cursor)):
+    if cursor is not None and not (isinstance(cursor, str) and re.fullmatch(_CURSOR, cursor)):
         raise ValueError(f"{cursor!r:.80} is not a log cursor: pass the one that the previous read returned")
 
 

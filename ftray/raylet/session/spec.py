@@ -7,8 +7,6 @@ describes the node process.
 Rejected: command-line arguments (`ps` would show the token to all users).
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -8,8 +8,6 @@
 All three run the same version of ftray.
 """
 
-from __future__ import annotations
-
 import socket
 from array import array
 
