@@ -18,7 +18,6 @@ from typing import Any
 from ftray.base.wire.endpoints import split_address
 from ftray.base.wire.resolver import NAMES
 from ftray.raylet.session.dir_lock import State
-from ftray.raylet.session.folders import find_sessions, read_session, whole_cluster_address
 from ftray.raylet.session.own_address import is_local
 
 AUTO = "auto"
@@ -38,6 +37,8 @@ def sessions_at(address: str, root: str, state: State = State.HERE, orphans: boo
     Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder. Without
     `orphans`, that search passes over the nodes whose cluster is gone.
     """
+    from ftray.raylet.session.folders import find_sessions, read_session  # A driver that starts its node needs none.
+
     address = address.strip().removeprefix("ftray://")
     if is_url(address):
         raise ValueError(f"{address!r:.200} is a dashboard's URL: give a head's HOST:PORT, which `ftray status` shows")
@@ -62,6 +63,8 @@ def node_to_join(address: str, sessions: list[dict[str, Any]], root: str) -> dic
     """Which of `sessions_at(address, root)` a driver attaches to: the head that is at the address, if it names one.
 
     Otherwise nodes with CPUs come first, then those that are no heads, so that the driver outlives a head."""
+    from ftray.raylet.session.folders import find_sessions, whole_cluster_address
+
     address = address.strip().removeprefix("ftray://")
     if names_heads(address) and "," not in address and address != whole_cluster_address(root):
         # `sessions` lacks the head if another node knows it by the given name, and it calls itself otherwise.
@@ -82,6 +85,8 @@ def _own_endpoints(head: Mapping[str, Any]) -> list[str]:
 
 def describe_local_clusters(root: str) -> str:
     """Ends an error about an address that no local node has: it may be a mistyped one of these. Or empty."""
+    from ftray.raylet.session.folders import find_sessions
+
     members = [each for each in find_sessions(root) if started_by_cli(each) and not each.get("orphaned")]
     known = {each.get("cluster_id"): address_of(each) for each in reversed(members)}
     if not known:

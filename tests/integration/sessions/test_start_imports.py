@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
@@ -28,6 +29,20 @@ LIBRARIES = {
     "worker": set(),
 }
 """The libraries that each process may import, beyond those that it has inherited."""
+MODULES_MAX = {"driver": 320, "node": 365, "fork server": 255}
+"""How many of our modules each process may import. A hundred of them cost about 15 ms."""
+UNUSED = {
+    "ftray.autoscaler", "ftray.base.wire.node_queries", "ftray.base.wire.tls_folder", "ftray.base.wire.tls_socket",
+    "ftray.chaos", "ftray.cli", "ftray.compat", "ftray.driver.local", "ftray.driver.packaging", "ftray.driver.projects",
+    "ftray.features.checkpoints", "ftray.features.durable.actor", "ftray.gcs.raft", "ftray.operations.admin",
+    "ftray.operations.client", "ftray.operations.dashboard", "ftray.operations.jobs", "ftray.sim", "ftray.util",
+}  # fmt: skip
+"""What a local session has no use for until its first result."""
+UNUSED_BY = {
+    "driver": {"ftray.gcs.server", "ftray.raylet.base", "ftray.raylet.session.folders", "ftray.worker.actor_host"},
+    "node": {"ftray.api", "ftray.base.serialization", "ftray.driver", "ftray.worker"},
+    "fork server": {"ftray.api", "ftray.driver", "ftray.gcs.server", "ftray.raylet.raylet"},
+}
 
 RECORDER = """
 import os, sys
@@ -126,6 +141,15 @@ def test_a_process_imports_only_its_listed_libraries(start: dict, process: str) 
     packages = [name.partition(".")[0] for name in start["imports"][process]]
     others = {name for name in packages if name not in sys.stdlib_module_names and not name.startswith(BUILT)}
     assert others <= {"ftray", *LIBRARIES[process]}
+
+
+@pytest.mark.parametrize("process", MODULES_MAX)
+def test_a_process_imports_few_of_our_modules_and_no_unused_part(start: dict, process: str) -> None:
+    ours = {name for name in start["imports"][process] if name.startswith("ftray.")}
+    unused = UNUSED | UNUSED_BY[process]
+    assert [name for name in unused if find_spec(name) is None] == [], "a listed module has moved"
+    assert ours & unused == set()
+    assert len(ours) <= MODULES_MAX[process]
 
 
 def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> None:
