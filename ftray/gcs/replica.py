@@ -7,7 +7,7 @@ Guarantees
 - `propose` queues a command and a callback; `flush` executes the queue. A result is delivered only when the command is
   durable (on a majority, with several replicas), so it survives any later crash.
 - Results and changes arrive in apply order. A batch's changes are published before its results, so a caller with a
-  result finds its effect in every watch fed by this replica.
+  result finds its effect in every watch of this replica.
 - With one replica and a fast disk, `flush` delivers all results before it returns. Otherwise a later `flush` does.
   After a leader change, `reply` gets `not_leader`: the outcome is unknown. The client retries at the leader with the
   same sequence number, and the command takes effect once.

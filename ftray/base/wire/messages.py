@@ -47,9 +47,6 @@ from ftray.base.wire.lease_messages import WorkerKillNotice as WorkerKillNotice
 from ftray.base.wire.lease_messages import WorkerOwnerOnly as WorkerOwnerOnly
 from ftray.base.wire.lease_messages import WorkerOwnsState as WorkerOwnsState
 from ftray.base.wire.lease_messages import WorkerUnblocked as WorkerUnblocked
-from ftray.base.wire.liveness_messages import CheckLiveness as CheckLiveness
-from ftray.base.wire.liveness_messages import LivenessMessage
-from ftray.base.wire.liveness_messages import LivenessReply as LivenessReply
 from ftray.base.wire.node_messages import NodeMessage
 from ftray.base.wire.owner_messages import OwnerMessage
 from ftray.base.wire.peer_messages import AddBorrowers as AddBorrowers
@@ -151,6 +148,15 @@ class GetDeathCause(Message, tag=31):
     """The lease lost with the worker. If the worker's node cannot report that, the sender's raylet replaces it."""
     node_id: bytes = b""
     """For the worker of an actor on another node: that node."""
+
+
+class CheckLiveness(Message, tag=86):
+    """From a client whose connection to this process broke or failed: is it dead? Answered at once and, if the process
+    is alive, again when it dies.
+    """
+
+    worker_id: bytes
+    endpoint: str
 
 
 class ActorReady(Message, tag=33):
@@ -257,6 +263,16 @@ class DeathCauseReply(Message, tag=46):
     """The worker's node is dead, stopping or unreachable, so the task is not to blame."""
     start_marks: dict[int, int] | None = None
     """The start marks of an actor whose process has ended (`store/start_marks.py`)."""
+
+
+class LivenessReply(Message, tag=87):
+    """`state` is a state from `owner/references/failure_detector.py`; `why` is the cause of death."""
+
+    worker_id: bytes
+    state: int
+    why: str = ""
+    endpoint: str = ""
+    """The current endpoint of a live process; its successor may be elsewhere. Empty while that is pending."""
 
 
 class LogLines(Message, tag=47):
@@ -489,7 +505,8 @@ ANY_MESSAGE = (
     | FlushMetrics
     | StateReplicaMessage
     | OwnerMessage
-    | LivenessMessage
+    | CheckLiveness
+    | LivenessReply
     | NodeMessage
     | TraceEvents
     | CollectGarbage

@@ -373,7 +373,6 @@ class TakeJobFiles(NodeQuery[None]):
     """One step of the transfer in which a draining node hands over a job's folder."""
 
     what = "job_files_take"
-    sends_raw_bytes = True
     transfer: HexId
     owner: HexId
     origin: HexId

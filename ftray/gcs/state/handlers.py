@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray.base.ids import group_among
+from ftray.base.ids import JOB_ID_BYTES, group_among
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import failures, job_keys, lifecycle
 from ftray.gcs.state.checks import (
@@ -34,7 +34,6 @@ from ftray.gcs.state.group_handlers import GROUP_HANDLERS
 from ftray.gcs.state.namespaces import HANDLES, PACKAGE_USERS
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import (
-    JOB_ID_BYTES,
     ActorRecord,
     ActorState,
     Code,

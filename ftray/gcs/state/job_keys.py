@@ -15,11 +15,11 @@ Rules
 
 from __future__ import annotations
 
-from ftray.base.ids import WORKER_ID_BYTES
+from ftray.base.ids import JOB_ID_BYTES, WORKER_ID_BYTES
 from ftray.gcs.state import packages
 from ftray.gcs.state.namespaces import ENDING_WITH_ACTOR, JOB_KEYS
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import JOB_ID_BYTES, ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
+from ftray.gcs.state.tables import ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
 
 HOLDERS_MAX = 64
 

@@ -386,28 +386,10 @@ class ActorManager:
         self, state: GcsState, actor: ActorRecord, tracked: _Tracked, asked: dict[str, int], missing: str, now_ms: float
     ) -> Iterator[Effect]:
         """Says why an actor was not placed, and reports it once no node could have held it for too long."""
-        group_id = group_among(asked) if missing else None
-        if group_id is not None:
-            group = state.group(group_id)  # not removed, or the actor would have ended with it
-            if group is not None and group.state is not GroupState.CREATED:
-                tracked.infeasible_ms = None
-                tracked.reported = False
-                tracked.reason = f"waits until its placement group {group_id.hex()} is ready" + (
-                    f", which can't be placed: {group.missing}" if group.missing else ""
-                )
-                return
-        if not missing:
+        if reason := self._temporary_reason(state, actor, asked, missing):
             tracked.infeasible_ms = None
             tracked.reported = False
-            silent = self.placement.silent()
-            tracked.reason = "waits until other actors or placement groups release resources" + (
-                f", or until the {silent} silent nodes respond" if silent else ""
-            )
-            return
-        if awaited := self._lost.reason(actor.resources, actor.where):
-            tracked.infeasible_ms = None
-            tracked.reported = False
-            tracked.reason = awaited
+            tracked.reason = reason
             return
         tracked.reason = missing = self._lost.explained(missing)
         if tracked.infeasible_ms is None:
@@ -416,6 +398,22 @@ class ActorManager:
             tracked.reported = True
             why = never_fitted(missing, self._infeasible_after_ms)
             yield ReportInfeasible(actor.actor_id, actor.incarnation, why)
+
+    def _temporary_reason(self, state: GcsState, actor: ActorRecord, asked: dict[str, int], missing: str) -> str:
+        """Why an actor waits, if that does not make it infeasible; otherwise empty."""
+        if not missing:
+            silent = self.placement.silent()
+            return "waits until other actors or placement groups release resources" + (
+                f", or until the {silent} silent nodes respond" if silent else ""
+            )
+        group_id = group_among(asked)
+        if group_id is not None:
+            group = state.group(group_id)  # not removed, or the actor would have ended with it
+            if group is not None and group.state is not GroupState.CREATED:
+                return f"waits until its placement group {group_id.hex()} is ready" + (
+                    f", which can't be placed: {group.missing}" if group.missing else ""
+                )
+        return self._lost.reason(actor.resources, actor.where)
 
     @staticmethod
     def _due_ms(actor: ActorRecord, tracked: _Tracked, now_ms: float) -> float:

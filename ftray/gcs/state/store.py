@@ -14,14 +14,13 @@ death would cost a pass over all actors).
 
 from __future__ import annotations
 
-from ftray.base.ids import group_among
+from ftray.base.ids import JOB_ID_BYTES, group_among
 from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.groups import nodes_of
 from ftray.gcs.state.lifecycle import ON_NODE
 from ftray.gcs.state.namespaces import JOB_KEYS
 from ftray.gcs.state.tables import (
-    JOB_ID_BYTES,
     ActorRecord,
     ActorState,
     Change,

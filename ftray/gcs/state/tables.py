@@ -332,9 +332,6 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
         return self.code is Code.OK
 
 
-JOB_ID_BYTES = 4
-
-
 def kv_key(namespace: Namespace, key: bytes) -> bytes:
     """The key of an entry in the key-value table. Namespaces contain no NUL, so no two entries share one."""
     return namespace.encode() + b"\0" + key

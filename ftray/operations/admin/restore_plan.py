@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ftray.base.ids import group_among
+from ftray.base.ids import JOB_ID_BYTES, group_among
 from ftray.base.wire.values import ActorCreation
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records
@@ -46,7 +46,6 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
 from ftray.gcs.state.tables import (
-    JOB_ID_BYTES,
     ActorRecord,
     ActorState,
     GroupRecord,

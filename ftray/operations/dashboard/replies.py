@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -103,3 +103,11 @@ def int_param(request: HTTPConnection, name: str, default: int, low: int, high: 
     except ValueError:
         pass
     raise HTTPException(400, f"{name} must be a whole number from {low} to {high}, not {text[:40]!r}")
+
+
+def kind_param(request: Request, kinds: Collection[str]) -> str:
+    """The kind in the path. Raises HTTPException."""
+    kind: str = request.path_params["kind"]
+    if kind not in kinds:
+        raise HTTPException(404, f"there is no kind {kind[:40]!r}: use one of {', '.join(kinds)}")
+    return kind

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import msgspec
 
 from ftray.api.strategies import rules_of_selector
+from ftray.base.ids import JOB_ID_BYTES
 from ftray.base.serialization.codec import dump_inband, serialize_function
 from ftray.base.token_variables import without_token
 from ftray.base.wire.messages import ActorCreation
@@ -29,7 +30,7 @@ from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs.state.commands import AddJob, AnyCommand, FinishJob, JobKvPut, KillActor, RegisterActorWhere
 from ftray.gcs.state.namespaces import FUNCTIONS, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.submissions import NAMESPACE, SUPERVISOR
-from ftray.gcs.state.tables import JOB_ID_BYTES, Code, JobState, NodeRecord, NodeState, Table
+from ftray.gcs.state.tables import Code, JobState, NodeRecord, NodeState, Table
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.job_records import Job, JobRequest, Submission
 from ftray.operations.admin.jobs import JobTable, now_ms

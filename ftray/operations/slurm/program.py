@@ -1,8 +1,8 @@
 """The user's program under `ftray slurm run`, which must get each signal once.
 
 Role: shell. `scancel`, the time limit and Ctrl-C signal the program as well as this process, whereas `scancel --batch`
-and `kill` signal only this process. An idle witness process beside the program tells the two apart: if the signal ends
-the witness, it has reached the program too.
+and `kill` signal only this process. An idle sentinel process beside the program tells the two apart: if the signal ends
+the sentinel, it has reached the program too.
 
 Rejected: the sender's pid (slurmstepd sends both kinds); a process group for the program (Slurm ignores groups).
 """
@@ -22,7 +22,7 @@ SPREAD_S = 1.0
 """How long one signal may take to reach all processes."""
 
 
-def _witness() -> subprocess.Popen[bytes]:
+def _sentinel() -> subprocess.Popen[bytes]:
     return subprocess.Popen(["/bin/sh", "-c", "read line"], stdin=subprocess.PIPE)
 
 
@@ -31,7 +31,7 @@ class Program:
     killed."""
 
     def __init__(self, command: Sequence[str], environ: Mapping[str, str], stdout: int | None) -> None:
-        self._witness = _witness()
+        self._sentinel = _sentinel()
         self._delivered_at: dict[int, float] = {}
         try:
             self.process = subprocess.Popen(command, env=environ, stdout=stdout, preexec_fn=tied(signal.SIGTERM))
@@ -42,21 +42,21 @@ class Program:
     def forward(self, signum: int) -> None:
         """Passes on a signal that this process got, unless the program got it too."""
         try:
-            self._witness.wait(SPREAD_S)
+            self._sentinel.wait(SPREAD_S)
         except subprocess.TimeoutExpired:
             self.process.send_signal(signum)
         else:
             self.close()
-            self._witness = _witness()
+            self._sentinel = _sentinel()
         self._delivered_at[signum] = time.monotonic()
 
     def warn(self, signum: int) -> None:
         """Passes on a signal that the nodes got, unless it went to the whole job."""
         try:
-            self._witness.wait(SPREAD_S)
+            self._sentinel.wait(SPREAD_S)
         except subprocess.TimeoutExpired:
             if signum not in self._delivered_at or time.monotonic() - self._delivered_at[signum] > 3 * SPREAD_S:
                 self.process.send_signal(signum)
 
     def close(self) -> None:
-        self._witness.communicate()
+        self._sentinel.communicate()

@@ -35,7 +35,7 @@ CONNECT_TIMEOUT_S = 10
 SILENCE_S = 300.0
 """How long a host that is still connected may take for one step."""
 EXIT_WAIT_S = 2.0
-SPARE_KIB = 64 * 1024
+MARGIN_KIB = 64 * 1024
 """The disk space that an installation leaves free."""
 CHUNK_BYTES = 1 << 20
 LINE_BYTES_MAX = 16 << 20
@@ -135,7 +135,7 @@ class Connection:
             elif word == "size":
                 on_install()
                 archive, size_kib = bundle().archive()
-                self._write(f"{archive.stat().st_size} {size_kib + SPARE_KIB}\n".encode())
+                self._write(f"{archive.stat().st_size} {size_kib + MARGIN_KIB}\n".encode())
             elif word == "archive":
                 with bundle().archive()[0].open("rb") as file:
                     while chunk := file.read(CHUNK_BYTES):

@@ -20,7 +20,7 @@ from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.state import ClusterState
 from ftray.operations.admin.usage import ClusterUsage
 from ftray.operations.admin.user_frames import is_supervisor, shown_threads
-from ftray.operations.dashboard.replies import flag_param, int_param, json_reply, user_errors
+from ftray.operations.dashboard.replies import flag_param, int_param, json_reply, kind_param, user_errors
 from ftray.operations.dashboard.routes.state import NODE_TIMEOUT_S
 
 ROWS = 100
@@ -37,7 +37,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     threads = trio.CapacityLimiter(PROFILES_MAX)
 
     def target_of(request: Request) -> profiles.Target:
-        return profiles.find_target(connection, f"{_kind(request, profiles.KINDS)}:{request.path_params['id']}")
+        return profiles.find_target(connection, f"{kind_param(request, profiles.KINDS)}:{request.path_params['id']}")
 
     @user_errors()
     def top(request: Request) -> Response:
@@ -48,7 +48,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def of_one(request: Request) -> Response:
-        kind = _kind(request, ("task", "actor", "worker")) + "s"
+        kind = kind_param(request, ("task", "actor", "worker")) + "s"
         return json_reply(usage.add_to_rows(kind, state.get(kind, request.path_params["id"])))
 
     @user_errors()
@@ -100,10 +100,3 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         Route("/api/stacks/{kind}/{id:path}", stacks, methods=["POST"]),
         Route("/api/profile/{kind}/{id:path}", profile, methods=["POST"]),
     ]
-
-
-def _kind(request: Request, kinds: tuple[str, ...]) -> str:
-    kind: str = request.path_params["kind"]
-    if kind not in kinds:
-        raise HTTPException(404, f"there is no kind {kind[:40]!r}: use one of {', '.join(kinds)}")
-    return kind

@@ -22,7 +22,7 @@ from ftray.operations.admin.heads import read_heads
 from ftray.operations.admin.kinds import KINDS
 from ftray.operations.admin.nodes import describe_unanswered
 from ftray.operations.admin.state import LIMIT, ClusterState
-from ftray.operations.dashboard.replies import flag_param, int_param, json_reply, user_errors
+from ftray.operations.dashboard.replies import flag_param, int_param, json_reply, kind_param, user_errors
 
 NODE_TIMEOUT_S = 3.0
 BRIEF_KEYS = ("cluster", "unanswered", "waits", "deadlocks")
@@ -33,8 +33,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def list_rows(request: Request) -> Response:
-        answer = state.list(_kind(request), _filters(request), int_param(request, "limit", LIMIT, 0, LIMIT_MAX))
-        state.add_explanations(_kind(request), answer)
+        answer = state.list(
+            kind_param(request, KINDS), _filters(request), int_param(request, "limit", LIMIT, 0, LIMIT_MAX)
+        )
+        state.add_explanations(kind_param(request, KINDS), answer)
         rows = answer.pop("rows")
         total = answer["total"]
         warning = "; ".join(map(describe_unanswered, answer["unanswered"]))
@@ -44,12 +46,12 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def summarize(request: Request) -> Response:
-        return json_reply(state.summarize(_kind(request), request.query_params.get("job_id")))
+        return json_reply(state.summarize(kind_param(request, KINDS), request.query_params.get("job_id")))
 
     @user_errors()
     def get_row(request: Request) -> Response:
-        answer = state.get(_kind(request), request.path_params["id"])
-        state.add_explanations(_kind(request), answer)
+        answer = state.get(kind_param(request, KINDS), request.path_params["id"])
+        state.add_explanations(kind_param(request, KINDS), answer)
         return json_reply(answer)
 
     @user_errors()
@@ -91,13 +93,6 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         Route("/api/summary/{kind}", summarize),
         Route("/api/v0/{kind}/{id:path}", get_row),
     ]
-
-
-def _kind(request: Request) -> str:
-    kind: str = request.path_params["kind"]
-    if kind not in KINDS:
-        raise HTTPException(404, f"there is no kind {kind[:40]!r}: use one of {', '.join(KINDS)}")
-    return kind
 
 
 def _filters(request: Request) -> list[Any]:
