@@ -25,6 +25,7 @@ from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.history import job_outcomes, with_costs
 from ftray.operations.admin.job_outcomes import driver_row
 from ftray.operations.admin.job_records import Job, Outcome, Submission, key_of
+from ftray.operations.admin.nodes import live_nodes
 
 FINISHED_MAX = 1_000
 FINISHED_BYTES_MAX = 16 << 20
@@ -182,7 +183,7 @@ class JobTable:
         self._delete([job])
         if owners := _owners_of_files(job):
             nodes = self._connection.read_all(Table.NODES, cached=True).values()
-            queries = [(node.endpoint, DeleteJobFiles(owners)) for node in nodes if node.state is NodeState.ALIVE]
+            queries = [(node.endpoint, DeleteJobFiles(owners)) for node in live_nodes(nodes)]
             self._connection.ask(queries, DELETE_LOGS_TIMEOUT_S)
 
     def prune(self, count_max: int = FINISHED_MAX) -> None:

@@ -198,7 +198,7 @@ class DeviceHandover:
     def _on_needs(self, holder: Holder, found: Mapping[object, Need] | None, name: str) -> None:
         """A need counts only if two searches in a row have found it, since all work is queued for a moment."""
         holder.is_searching = False
-        if found is None:
+        if found is None or self._holders.by_pid.get(holder.pid) is not holder:
             return
         needs = [need for key, need in found.items() if key in holder.need_keys]
         holder.need_keys = set(found)

@@ -9,7 +9,6 @@ a second snapshot, begun after the first was complete, shows the very same waits
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Collection, Sequence
 
 from ftray.base.wire.wait_queries import Process
@@ -23,21 +22,6 @@ EVENTS_MAX = 2_000
 """Bounds the time for which one round occupies a raylet."""
 NEEDS_EVENTS_MAX = 20_000
 AGE_MIN_S = 0.2
-
-
-class Phase(enum.Enum):
-    GATHERING = enum.auto()
-    CONFIRMING = enum.auto()
-    DONE = enum.auto()
-
-
-NEXT_PHASE = {
-    (Phase.GATHERING, False): Phase.DONE,
-    (Phase.GATHERING, True): Phase.CONFIRMING,
-    (Phase.CONFIRMING, False): Phase.DONE,
-    (Phase.CONFIRMING, True): Phase.DONE,
-}
-"""The next phase, by the phase whose snapshot is complete, and whether anything in it is stuck."""
 
 
 class Survey:
@@ -57,24 +41,25 @@ class Survey:
         self._suspects = suspects
         self._age_min_s = age_min_s
         self._events_max = events_max
-        self._phase = Phase.GATHERING
         self._stuck_before: Collection[Event] = ()
+        """What the first snapshot has shown as stuck. It is empty until that is complete."""
         self._rounds = 0
 
     def advance(self) -> Missing | None:
         """Returns what to fetch next, or None when the survey is over."""
-        while self._phase is not Phase.DONE and self._rounds < ROUNDS_MAX:
+        while self._rounds < ROUNDS_MAX:
             self._rounds += 1
             graph = WaitGraph(self.snapshot, [*self._subjects, *self._suspects], self._age_min_s, self._events_max)
             explainer = Explainer(graph, self._stuck_before)
             explanations = [explainer.explain(subject) for subject in self._subjects]
             missing = self.snapshot.take_missing()
-            if self._phase is Phase.GATHERING or missing is None:
+            if not self._stuck_before or missing is None:
                 self.explanations = explanations
                 self.deadlocks = explainer.deadlocks
             if missing is not None:
                 return missing
-            self._phase = NEXT_PHASE[self._phase, bool(graph.stuck)]
+            if self._stuck_before or not graph.stuck:
+                break
             self._stuck_before = graph.stuck
             self._suspects = [each for each in self._suspects if each in graph.stuck]
             self.snapshot = Snapshot()

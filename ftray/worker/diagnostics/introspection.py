@@ -9,7 +9,7 @@ Rules: an answer is bounded (`limit`), largest or oldest first, with overall tot
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -30,7 +30,6 @@ from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.cancellation import TaskCanceller
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.shell.submission.unfinished_tasks import UnfinishedTasks
-from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.diagnostics import stacks
 
 if TYPE_CHECKING:
@@ -178,16 +177,6 @@ class Introspector:
         kept = self._objects.copies.of(object_id)
         return 1 if kept is None else len(kept.nodes)
 
-    def _is_pending(self, object_id: bytes) -> bool:
-        entry = self._runtime.entries.get(object_id)
-        return entry is not None and entry.state is PENDING
-
-    def _pending_tasks(self) -> Iterator[tuple[TaskRecord, str, str]]:
-        """Each unfinished task and call, its state, and what it waits for."""
-        for group in self._unfinished.groups():
-            for task in group.tasks:
-                yield task, group.state.partition("_")[0], group.reason_of(task)
-
     def _cancel(self, query: q.CancelOwnedTask) -> answers.Cancellation:
         task_id = bytes.fromhex(query.task_id)
         found = self._canceller.find(task_id) is not None
@@ -212,15 +201,16 @@ class Introspector:
 
     def _pending(self, query: q.ListPending) -> answers.Pending:
         rows = []
-        for task, state, why in islice(self._pending_tasks(), query.limit):
+        tasks = ((task, group) for group in self._unfinished.groups() for task in group.tasks)
+        for task, group in islice(tasks, query.limit):
             name = f"{task.actor.name}.{task.method}" if task.actor is not None else task.function.name
             kind = "task" if task.actor is None else "actor call"
-            row = {"task_id": task.task_id.hex(), "name": name, "kind": kind, "attempt": task.attempt, "waits": why}
-            rows.append({**row, "state": state})
+            row = {"task_id": task.task_id.hex(), "name": name, "kind": kind, "attempt": task.attempt}
+            rows.append({**row, "waits": group.reason_of(task), "state": group.state.partition("_")[0]})
         total = len(self._submitter.table.by_id)
         blocked = []
         for wait in list(self._objects.waits.values()):
-            missing = [x for x in wait.object_ids if self._is_pending(x)]
+            missing = [x for x in wait.object_ids if self._runtime.states.is_pending(x)]
             blocked.append(
                 {
                     "call": wait.call,

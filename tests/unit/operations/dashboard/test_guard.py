@@ -23,9 +23,9 @@ from ftray.base.wire import sealing
 from ftray.base.wire.keyring import Keyring
 from ftray.base.wire.tokens import Tokens
 from ftray.exceptions import GcsUnavailableError
-from ftray.operations.admin import sealed_requests
+from ftray.operations.admin import dashboard_client
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
-from ftray.operations.admin.sealed_requests import SealedClient
+from ftray.operations.admin.dashboard_client import SealedClient
 from ftray.operations.client.transport.admission import tunnel_key
 from ftray.operations.dashboard import limits
 from ftray.operations.dashboard.app import guarded_app
@@ -328,7 +328,7 @@ def test_a_sealed_request_that_is_cut_off_has_no_effect(client):
 
 
 def test_a_client_with_a_wrong_clock_learns_the_servers_time(client, monkeypatch):
-    monkeypatch.setattr(sealed_requests, "time", SimpleNamespace(time=lambda: time.time() - 86_400))
+    monkeypatch.setattr(dashboard_client, "time", SimpleNamespace(time=lambda: time.time() - 86_400))
     assert send_sealed(client, "POST", "/echo", json={}).status_code == 200
 
 
