@@ -38,6 +38,7 @@ from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.tables import Code, Result
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
+from ftray.raylet.failure import on_internal_error
 from ftray.raylet.gcs_host import GcsHost, identity_of_head, is_sole_head
 from ftray.raylet.scheduling.accelerators import device_ids
 from ftray.raylet.scheduling.resources import ResourceSet
@@ -61,7 +62,7 @@ from ftray.store.arena import Arena
 from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 
 if TYPE_CHECKING:
-    from ftray.base.wire.node_queries import Replicate
+    from ftray.base.wire.node_queries import AnnounceStop, Replicate
     from ftray.raylet.base.query_server import Query
     from ftray.raylet.base.successors import Successors
     from ftray.raylet.dashboard import DashboardSupervisor
@@ -147,10 +148,8 @@ class Node:
         fork_server = start_by_fork(fork_server_spec, imports_first=not spec.head and not spec.of_driver)
         # Imported after the fork, since the fork server does not need them.
         from ftray.raylet.cluster.membership import Membership
-        from ftray.raylet.failure import NodeFailure
         from ftray.raylet.gcs_events import GcsEvents
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
-        from ftray.raylet.orphaning import Orphaning
         from ftray.raylet.raylet import Raylet
         from ftray.raylet.shutdown import ExitState, Shutdown
         from ftray.raylet.tokens import NodeTokens
@@ -169,10 +168,11 @@ class Node:
         reactor.keyring.adopt(tokens)
         reactor.session_dir = session_dir
         cleanups.append(reactor.close)
-        services = self._services = Services(reactor)
+        services = self.services = Services(reactor)
 
         endpoints = endpoints_of(spec.address) if spec.address and not spec.head else []
-        bind = bind_address(spec)
+        bind = self.bind = bind_address(spec)
+        events = GcsEvents(self)
         hosting = None
         address = tcp_endpoint(LOOPBACK, 0)  # `Joiner` chooses it, once the other members are known.
         if spec.head:
@@ -182,9 +182,9 @@ class Node:
                 session_dir,
                 self.storage.files,
                 cleanups,
-                lambda error: events.on_head_failed(error),
+                events.on_head_failed,
                 partial(listen_tcp, reactor, spec, bind),
-                self._accept,
+                self.accept,
             )
             address = hosting.listens
             endpoints = hosting.endpoints
@@ -196,9 +196,9 @@ class Node:
             endpoints,
             node_id,
             node_id,
-            on_other=lambda message, payload: events.on_message(message, payload),
-            on_connected=lambda connected: events.on_connected(connected),
-            on_heads=lambda x: events.on_heads(x),
+            on_other=events.on_message,
+            on_connected=events.on_connected,
+            on_heads=events.on_heads,
         )
         gcs.own_endpoint = spec.head_endpoint or ""
         cleanups.append(gcs.close)
@@ -227,11 +227,9 @@ class Node:
             reactor, services, self, info, gcs, arena, self.features, fork_server, fork_server_spec
         )
         cleanups += (raylet.transfers.close, raylet.handover.close, raylet.close)
-        self._failure = NodeFailure(reactor, hosting, raylet.clients, raylet.avoid, self.log_path)
-        reactor.listen(info.raylet_endpoint, self._accept)
+        reactor.listen(info.raylet_endpoint, self.accept)
 
         scheduler = raylet.leases.scheduler
-        status = raylet.status
         membership = self.membership = Membership(
             reactor,
             gcs,
@@ -240,56 +238,15 @@ class Node:
             beat_share=self._heartbeat_share,
             is_avoided=lambda: bool(raylet.quarantine.reason),
             on_registered=self._on_registered,
-            on_refused=lambda reason: events.on_refused(reason),
-            on_fenced=lambda reason: events.on_fenced(reason),
+            on_refused=events.on_refused,
+            on_fenced=events.on_fenced,
         )
-        exit_state = self.exit = ExitState(membership)
-        self._tokens = NodeTokens(reactor, info, gcs, hosting, exit_state, spec.token_file)
+        self.exit = ExitState(membership)
+        self._tokens = NodeTokens(self)
         self._tokens.save()
-        raylet.query_server.register_later(self._route_token_queries)
-        orphaning = Orphaning(
-            reactor,
-            info,
-            status,
-            exit_state,
-            gcs,
-            raylet.peers,
-            raylet.client_server,
-            spec.of_driver,
-            lambda: events.announce_again(),
-        )
-        events: GcsEvents = GcsEvents(
-            reactor,
-            info,
-            status,
-            exit_state,
-            gcs,
-            hosting,
-            membership,
-            raylet.clients,
-            raylet,
-            orphaning,
-            self._announce,
-        )
-        self._joiner = Joiner(
-            reactor, services, spec, info, exit_state, gcs, hosting, membership, raylet.peers, bind, self._accept
-        )
-        self._shutdown = Shutdown(
-            reactor,
-            services,
-            spec,
-            info,
-            status,
-            exit_state,
-            hosting,
-            membership,
-            raylet.processes,
-            raylet.client_server,
-            raylet.drain,
-            raylet.job_folders,
-        )
-        if hosting is not None:
-            raylet.query_server.register_later(partial(self._route_head_queries, hosting, events.announce_again))
+        self._joiner = Joiner(self)
+        self._shutdown = Shutdown(self)
+        raylet.query_server.register_later(self._route_queries)
         self.features.attach(self)
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
@@ -303,22 +260,20 @@ class Node:
         self.raylet.tidy()
         self._tokens.tidy()
 
-    def _route_token_queries(self) -> None:
-        from ftray.base.wire.node_queries import TakeTokenStep
+    def _route_queries(self) -> None:
+        from ftray.base.wire.node_queries import AnnounceStop, Replicate, TakeTokenStep
 
-        self.raylet.query_server.register(TakeTokenStep, self._tokens.on_query)
+        server = self.raylet.query_server
+        server.register(TakeTokenStep, self._tokens.on_query)
+        if self.hosting is not None:
+            server.register(AnnounceStop, partial(self._announce_stop, self.hosting))
+            server.register(Replicate, partial(self._replicate, self.hosting))
 
-    def _route_head_queries(self, hosting: GcsHost, announce: Callable[[], None]) -> None:
-        from ftray.base.wire.node_queries import AnnounceStop, Replicate
+    def _announce_stop(self, hosting: GcsHost, query: Query[AnnounceStop]) -> None:
+        hosting.server.announce_stop()
+        query.reply({})
 
-        def announce_stop(query: Query[AnnounceStop]) -> None:
-            hosting.server.announce_stop()
-            query.reply({})
-
-        self.raylet.query_server.register(AnnounceStop, announce_stop)
-        self.raylet.query_server.register(Replicate, partial(self._replicate, hosting, announce))
-
-    def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query[Replicate]) -> None:
+    def _replicate(self, hosting: GcsHost, query: Query[Replicate]) -> None:
         """A new head is about to join. Raises ValueError."""
         had_directory = hosting.directory is not None
         if is_sole_head(hosting) and (self.exit.reason or not self.membership.registered):
@@ -332,7 +287,7 @@ class Node:
         if new_directory:
             self.storage.keep(new_directory)
             self._tokens.save()
-            announce()
+            self.announce_again()
         query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory or ""})
 
     # --- the main task ------------------------------------------------------------------------------------------------
@@ -348,9 +303,9 @@ class Node:
         return self.exit.code
 
     async def _main(self, on_ready: Callable[[], None], on_failed: Callable[[Exception], None]) -> None:
-        async with self._services.running():
+        async with self.services.running():
             try:
-                self.warning = await self._joiner.join(self._start_workers)
+                self.warning = await self._joiner.join()
                 if self._has_retired_token:
                     self.warning = "; ".join(filter(None, (self.warning, RETIRED_TOKEN)))
                 if self._tls_dir:
@@ -363,16 +318,11 @@ class Node:
                 on_failed(error)
                 self.exit.code = 1
             else:
-                self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self.storage.touch)
+                self.services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self.storage.touch)
                 await self._shutdown.wait_for_request(on_ready)
-            with self._services.locked():
+            with self.services.locked():
                 self.raylet.flush()
             await self._shutdown.run()
-
-    def _start_workers(self) -> None:
-        """Starts the first workers, once the cluster's settings are known."""
-        self.raylet.processes.forker.adopt_hash_seed(self.reactor.config.hash_seed)
-        self.raylet.leases.dispatch_soon()
 
     def _watch_certificates(self) -> None:
         """Warns of a near expiry: the user who starts the node, and later the log."""
@@ -385,11 +335,11 @@ class Node:
                 log.warning("%s", warning)
 
         self.warning = "; ".join(filter(None, (self.warning, folder.expiry_warning(system.wall_time()))))
-        self._services.every(CERTIFICATE_CHECK_MS, check)
+        self.services.every(CERTIFICATE_CHECK_MS, check)
 
     def _on_internal_error(self, what: str, error: BaseException) -> None:
         # A node that has stopped its tasks only has to end its workers and remove its files.
-        (log_error if self._services.stopping else self._failure.on_internal_error)(what, error)
+        (log_error if self.services.stopping else partial(on_internal_error, self))(what, error)
 
     def _clean_up(self) -> None:
         while self._cleanups:
@@ -434,6 +384,12 @@ class Node:
             known["gcs_dir"] = self.hosting.directory
         self.storage.announce({**self.ready(), **known})
 
+    def announce_again(self) -> None:
+        try:
+            self._announce()
+        except OSError as error:
+            log.error("node.json is out of date, because it could not be written: %s", error)
+
     def _on_registered(self, first: bool) -> None:
         self.raylet.on_registered(first)
         if first and self.info.address:
@@ -459,7 +415,7 @@ class Node:
 
     # --- for the raylet (`NodeControl`) -------------------------------------------------------------------------------
 
-    def _accept(self, link: Link) -> Handler | None:
+    def accept(self, link: Link) -> Handler | None:
         return None if self.exit.reason else self.raylet.accept(link)
 
     def stop(self, reason: str) -> None:

@@ -14,19 +14,17 @@ and scripts that run `ftray stop` on each machine would fail).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ftray.base.wire.handshake import OTHER_CLUSTER, is_salted_cluster_id
-from ftray.base.wire.reactor import Reactor, Timer
-from ftray.gcs.client import GcsClient
+from ftray.base.wire.reactor import Timer
 from ftray.gcs.state.tables import Record, Table
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.node_info import NodeInfo, NodeStatus
-from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.cluster_end import REPLACED, STOPPED, ClusterEnd, HeadAnswer
-from ftray.raylet.cluster.peers import PeerNodes
-from ftray.raylet.shutdown import ExitState
+
+if TYPE_CHECKING:
+    from ftray.raylet.node import Node
 
 log = logging.getLogger("ftray.raylet")
 
@@ -34,89 +32,70 @@ CHECK_PERIOD_MS = 500.0
 
 
 class Orphaning:
-    """Watches over a node that has joined its cluster. `announce` rewrites `node.json`."""
+    """Watches over a node that has joined its cluster."""
 
-    def __init__(
-        self,
-        reactor: Reactor,
-        info: NodeInfo,
-        status: NodeStatus,
-        exit_state: ExitState,
-        gcs: GcsClient,
-        peers: PeerNodes,
-        client_server: ClientServer,
-        is_private: bool,
-        announce: Callable[[], None],
-    ) -> None:
-        self._reactor = reactor
-        self._info = info
-        self._status = status
-        self._exit = exit_state
-        self._gcs = gcs
-        self._peers = peers
-        self._client_server = client_server
-        self._is_private = is_private
-        self._announce = announce
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._check_timer: Timer | None = None
 
     def on_connected(self, connected: bool) -> None:
         """The node has found or lost the leader."""
         if self._check_timer is not None:
             self._check_timer.cancel()
-        if self._info.head:  # Its drivers end with it.
+        if self._node.info.head:  # Its drivers end with it.
             return
         if not connected:
             self._check_later(ClusterEnd())
             return
-        if self._status.orphaned:
-            self._status.orphaned = ""
-            self._announce()
-        for driver in self._client_server.drivers():
+        if self._node.raylet.status.orphaned:
+            self._node.raylet.status.orphaned = ""
+            self._node.announce_again()
+        for driver in self._node.raylet.client_server.drivers():
             if driver.job_id:
                 on_record = partial(self._on_job_record, driver)
-                self._gcs.read(Table.JOBS, driver.job_id, on_record, on_error=lambda code, text: None)
+                self._node.gcs.read(Table.JOBS, driver.job_id, on_record, on_error=lambda code, text: None)
 
     def on_cluster_stops(self) -> None:
-        if not self._info.head:
+        if not self._node.info.head:
             self._orphan(STOPPED)
 
     def _on_job_record(self, driver: Client, record: Record | None) -> None:
         if record is None and not driver.gone:
             log.warning("the session of process %d ends: %s", driver.pid, REPLACED)
-            self._client_server.dismiss(driver, REPLACED)
-            if self._is_private:
-                self._exit.stop(REPLACED)
+            self._node.raylet.client_server.dismiss(driver, REPLACED)
+            if self._node.spec.of_driver:
+                self._node.exit.stop(REPLACED)
 
     def _check_later(self, end: ClusterEnd) -> None:
-        self._check_timer = self._reactor.call_later(CHECK_PERIOD_MS, partial(self._check, end))
+        self._check_timer = self._node.reactor.call_later(CHECK_PERIOD_MS, partial(self._check, end))
 
     def _check(self, end: ClusterEnd) -> None:
-        if self._status.orphaned or self._exit.reason:
+        if self._node.raylet.status.orphaned or self._node.exit.reason:
             return
-        answers = [self._answer_of(endpoint) for endpoint in self._gcs.endpoints]
-        if reason := end.verdict(answers, self._closed_is_final(), self._reactor.now_ms()):
+        answers = [self._answer_of(endpoint) for endpoint in self._node.gcs.endpoints]
+        if reason := end.verdict(answers, self._closed_is_final(), self._node.reactor.now_ms()):
             self._orphan(reason)
         else:
             self._check_later(end)
 
     def _answer_of(self, endpoint: str) -> HeadAnswer:
-        if self._gcs.served_by:  # A follower of this cluster answers.
+        if self._node.gcs.served_by:  # A follower of this cluster answers.
             return HeadAnswer.UNKNOWN
-        if self._gcs.failures.get(endpoint) == OTHER_CLUSTER:
+        if self._node.gcs.failures.get(endpoint) == OTHER_CLUSTER:
             return HeadAnswer.FOREIGN
-        return HeadAnswer.CLOSED if endpoint in self._gcs.closed_endpoints else HeadAnswer.UNKNOWN
+        return HeadAnswer.CLOSED if endpoint in self._node.gcs.closed_endpoints else HeadAnswer.UNKNOWN
 
     def _closed_is_final(self) -> bool:
-        if not self._is_private or self._gcs.heads:
+        if not self._node.spec.of_driver or self._node.gcs.heads:
             return False
-        others_are_gone = all(peer.refused for peer in self._peers.linked.values() if not peer.of_driver)
-        return others_are_gone and is_salted_cluster_id(self._info.token, self._info.cluster_id)
+        others_are_gone = all(peer.refused for peer in self._node.raylet.peers.linked.values() if not peer.of_driver)
+        return others_are_gone and is_salted_cluster_id(self._node.info.token, self._node.info.cluster_id)
 
     def _orphan(self, reason: str) -> None:
         log.warning("this node ends the sessions of its drivers, and takes no new ones: %s", reason)
-        self._status.orphaned = reason
-        self._announce()  # This comes first, because a driver may look for another node at once.
-        for driver in self._client_server.drivers():
-            self._client_server.dismiss(driver, reason)
-        if self._is_private:
-            self._exit.stop(reason)
+        self._node.raylet.status.orphaned = reason
+        self._node.announce_again()  # This comes first, because a driver may look for another node at once.
+        for driver in self._node.raylet.client_server.drivers():
+            self._node.raylet.client_server.dismiss(driver, reason)
+        if self._node.spec.of_driver:
+            self._node.exit.stop(reason)

@@ -77,7 +77,6 @@ from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.drain.draining import Drainable, NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
-from ftray.raylet.drain.resting_actors import RestingActors
 from ftray.raylet.drain.usage_reports import UsageReports
 from ftray.raylet.drain.worker_eviction import WorkerEviction
 from ftray.raylet.leasing.actors import Actors
@@ -86,9 +85,7 @@ from ftray.raylet.leasing.dispatcher import Dispatcher
 from ftray.raylet.leasing.fences import LeaseFences
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
-from ftray.raylet.leasing.preload_mismatches import PreloadMismatches
 from ftray.raylet.leasing.preloading import Preloading
-from ftray.raylet.leasing.worker_faults import WorkerFaults
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.memory.node.idle_owners import replace_idle_owners
@@ -211,7 +208,6 @@ class Raylet:
             reactor, status, gcs, clients, processes, exits, environments, setups, leases, features.read_has_state
         )
         self.fences = LeaseFences(reactor, clients, processes, leases)
-        self.mismatches = PreloadMismatches(processes, leases, actors)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases = leases
@@ -222,8 +218,9 @@ class Raylet:
         self.replicas = Replicas(reactor, info, clients, peers, store, pulls, self.mover, copies, demand.view.staying)
         self.result_moves = ResultMoves(reactor, node_id, peers, store, copies)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
-        self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
-        self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
+        self.supervisor = WorkerSupervisor(
+            reactor, status, gcs, clients, processes, exits, leases, actors, self.history
+        )
         self.memory = MemoryMonitor(reactor, clients, processes, leases, actors, self.supervisor)
 
         owners = successors.owners
@@ -275,8 +272,7 @@ class Raylet:
         self.utilization = Utilization(parts)
         self.metrics = NodeMetrics(parts, self.utilization, router)
         self._archive: tuple[ArchiveFeed, Archive] | None = None
-        resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries)
-        self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
+        self.usage = UsageReports(reactor, info, clients, leases, actors, groups, demand, self.memory, queries)
         self.process_usage = UsageQueries(parts)
         self.store_sizes = StoreSizes(parts)
         loads.on_received.subscribe(self.store_sizes.on_load)
@@ -363,7 +359,7 @@ class Raylet:
         local.register(LeaseSettled, self.fences.on_settled)
         local.register(m.EnvironmentReady, self.setups.on_ready)
         local.register(LibrariesImported, self.preloading.on_imported)
-        local.register(PreloadMismatch, self.mismatches.on_mismatch)
+        local.register(PreloadMismatch, self.supervisor.on_mismatch)
         local.register_with_payload(m.ActorReady, self.actors.on_ready)
         local.register(m.CreateObject, store.create)
         local.register(m.SealObject, self._on_seal)
@@ -707,7 +703,6 @@ class Raylet:
             self.jobs.on_driver_gone(client, self.exits.get(worker_id))
         else:
             self.supervisor.on_worker_gone(client, activity, not has_died)
-            self.worker_faults.on_worker_gone(client, activity)
         self.leases.on_owner_gone(client)
         self.pulls.on_client_gone(client)
         self.prefetches.on_client_gone(client)
@@ -738,9 +733,6 @@ class Raylet:
         """Resynchronizes after each GCS connection, since messages may have been lost."""
         self.groups.on_gcs_connected()
         self.jobs.on_gcs_connected()
-
-    def on_heads(self) -> None:
-        self.on_heads_changed.emit()
 
     def on_fenced(self, reason: str, incarnation: int) -> None:
         """Ends all work here, since other nodes have taken it over."""

@@ -14,24 +14,20 @@ import contextlib
 import logging
 import signal
 from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING
 
 import trio
 
 from ftray.base import system
-from ftray.base.wire.reactor import Reactor
 from ftray.base.wire.termination import SIGTERM_SPREAD_S
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.tables import Result
-from ftray.raylet.base.node_info import NodeInfo, NodeStatus
-from ftray.raylet.base.services import Services
-from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.membership import Membership
-from ftray.raylet.drain.draining import NodeDrain
-from ftray.raylet.gcs_host import GcsHost, is_sole_head
-from ftray.raylet.runtime_envs.job_folders import JobFolders
-from ftray.raylet.session.spec import NodeSpec
+from ftray.raylet.gcs_host import is_sole_head
 from ftray.raylet.workers.fork_messages import Terminating
-from ftray.raylet.workers.processes import Processes
+
+if TYPE_CHECKING:
+    from ftray.raylet.node import Node
 
 log = logging.getLogger("ftray.raylet")
 
@@ -64,37 +60,18 @@ class ExitState:
             self._membership.stop()
             log.info("stopping: %s", reason)
 
+    def fail(self, reason: str) -> None:
+        """Stops the node with an error, because it cannot be a member of its cluster."""
+        self.failure = reason
+        self.code = 1
+        self.stop(reason)
+
 
 class Shutdown:
     """The last phase of a node's life, and the tasks that start it."""
 
-    def __init__(
-        self,
-        reactor: Reactor,
-        services: Services,
-        spec: NodeSpec,
-        info: NodeInfo,
-        status: NodeStatus,
-        exit_state: ExitState,
-        hosting: GcsHost | None,
-        membership: Membership,
-        processes: Processes,
-        client_server: ClientServer,
-        draining: NodeDrain,
-        job_folders: JobFolders,
-    ) -> None:
-        self._reactor = reactor
-        self._services = services
-        self._spec = spec
-        self._info = info
-        self._status = status
-        self._exit = exit_state
-        self._hosting = hosting
-        self._membership = membership
-        self._processes = processes
-        self._client_server = client_server
-        self._draining = draining
-        self._job_folders = job_folders
+    def __init__(self, node: Node) -> None:
+        self._node = node
 
     async def wait_for_request(self, on_ready: Callable[[], None]) -> None:
         """Calls `on_ready` once signals are handled, and returns when the node is to stop."""
@@ -104,9 +81,9 @@ class Shutdown:
             on_ready()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals, signals, nursery)
-                if self._spec.lifeline:
+                if self._node.spec.lifeline:
                     nursery.start_soon(self._watch_lifeline)
-                await self._services.wait_until(lambda: self._exit.reason)
+                await self._node.services.wait_until(lambda: self._node.exit.reason)
                 nursery.cancel_scope.cancel()
         system.set_signal_handler(signal.SIGINT, signal.SIG_DFL)
 
@@ -116,9 +93,11 @@ class Shutdown:
             reason = f"{signal.Signals(signum).name} arrived"
             if signum == signal.SIGINT:
                 reason += ", from `ftray stop` or Ctrl-C"
-            if signum == signal.SIGTERM and self._spec.outlasts_sigterm:
-                with self._services.locked():
-                    self._processes.forker.send(Terminating())  # The workers have got it too, and must stay.
+            if signum == signal.SIGTERM and self._node.spec.outlasts_sigterm:
+                with self._node.services.locked():
+                    self._node.raylet.processes.forker.send(
+                        Terminating()
+                    )  # The workers have got it too, and must stay.
             elif signum == signal.SIGTERM and terminated_at is None:
                 terminated_at = trio.current_time()
                 nursery.start_soon(self._drain, reason)
@@ -131,28 +110,28 @@ class Shutdown:
                 await trio.lowlevel.wait_readable(0)
                 if not system.read(0, 4096):
                     break
-        if not self._spec.of_driver:
+        if not self._node.spec.of_driver:
             self._stop("the program that had begun the session is gone")
             return
         # The job must end before its node does, and objects that others still hold must move.
-        await self._services.wait_until(lambda: not self._client_server.has_drivers(), DRIVER_EXIT_MS)
+        await self._node.services.wait_until(lambda: not self._node.raylet.client_server.has_drivers(), DRIVER_EXIT_MS)
         await self._drain("its program has ended")
 
     async def _drain(self, reason: str) -> None:
         """A finished drain stops the node before the time limit does."""
-        limit_ms = float(self._reactor.config.stop_drain_ms)
-        with self._services.locked():
-            self._processes.forker.send(Terminating())
-            needed_as_head = self._hosting is not None and self._hosting.is_needed()
-            is_member = self._membership.registered and not self._status.orphaned
-            drains = limit_ms and is_member and not needed_as_head and self._draining.is_needed()
+        limit_ms = float(self._node.reactor.config.stop_drain_ms)
+        with self._node.services.locked():
+            self._node.raylet.processes.forker.send(Terminating())
+            needed_as_head = self._node.hosting is not None and self._node.hosting.is_needed()
+            is_member = self._node.membership.registered and not self._node.raylet.status.orphaned
+            drains = limit_ms and is_member and not needed_as_head and self._node.raylet.drain.is_needed()
             if drains:
                 log.info("leaving: %s", reason)
-                self._draining.begin(
+                self._node.raylet.drain.begin(
                     reason,
                     limit_ms * TASKS_SHARE,
                     limit_ms,
-                    lambda error: self._exit.stop(reason) if error else None,
+                    lambda error: self._node.exit.stop(reason) if error else None,
                     wait_for_drivers=False,
                 )
         if drains:
@@ -160,30 +139,31 @@ class Shutdown:
         self._stop(reason)
 
     def _stop(self, reason: str) -> None:
-        with self._services.locked():
-            self._exit.stop(reason)
+        with self._node.services.locked():
+            self._node.exit.stop(reason)
 
     async def run(self) -> None:
         """Notifies clients and the cluster that the node stops."""
-        services = self._services
+        node = self._node
+        services = node.services
         with services.locked():
-            self._client_server.notify_drivers(self._exit.reason)
-            if self._hosting is not None and is_sole_head(self._hosting) and self._hosting.directory is None:
-                self._hosting.server.announce_stop()  # No head can ever serve this cluster again.
-        if not self._spec.lifeline and not self._exit.code:
+            node.raylet.client_server.notify_drivers(node.exit.reason)
+            if node.hosting is not None and is_sole_head(node.hosting) and node.hosting.directory is None:
+                node.hosting.server.announce_stop()  # No head can ever serve this cluster again.
+        if not node.spec.lifeline and not node.exit.code:
             with services.locked():
-                self._client_server.end_workers("the node stops")
-            await services.wait_until(lambda: not self._processes.by_id, GRACE_MS)
-        self._status.stopping = True
-        if self._hosting is not None and not self._exit.code:
-            await self._hosting.resign(services)
-        of_driver = self._spec.of_driver
-        cluster_stays = not is_sole_head(self._hosting) and not self._status.orphaned
-        if cluster_stays and self._membership.registered and (of_driver or not self._exit.code):
-            await self._job_folders.report_empty_folders()
+                node.raylet.client_server.end_workers("the node stops")
+            await services.wait_until(lambda: not node.raylet.processes.by_id, GRACE_MS)
+        node.raylet.status.stopping = True
+        if node.hosting is not None and not node.exit.code:
+            await node.hosting.resign(services)
+        of_driver = node.spec.of_driver
+        cluster_stays = not is_sole_head(node.hosting) and not node.raylet.status.orphaned
+        if cluster_stays and node.membership.registered and (of_driver or not node.exit.code):
+            await node.raylet.job_folders.report_empty_folders()
             # The cluster would otherwise detect the exit later.
-            cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
+            cause = DeathCauseRecord(node.info.node_id.hex(), system.getpid(), what="node", reason=node.exit.reason)
             results: list[Result] = []
             with services.locked():
-                self._membership.leave(cause, results.append)
+                node.membership.leave(cause, results.append)
             await services.wait_until(lambda: results, DRIVER_LEAVE_TIMEOUT_MS if of_driver else LEAVE_TIMEOUT_MS)

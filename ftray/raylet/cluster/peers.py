@@ -5,7 +5,7 @@ Role: shell, under the reactor's lock. Requests go out on a node's own link and 
 
 Rules
 - Two nodes are *linked* while either needs the other. Each then dials the other, and monitors it. A node needs its
-  neighbours (`ring.py`), the nodes that `needed()` names, and for `node_link_linger_ms` any that it has used.
+  neighbours by id, the nodes that `needed()` names, and for `node_link_linger_ms` any that it has used.
 - Each load report says whether its sender needs the links. When neither node does, one closes both. If the other has
   just begun to need them, it sees a broken link.
 - Linked nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import logging
 import math
+from bisect import bisect_left, insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 from functools import partial
@@ -44,7 +45,6 @@ from ftray.owner.references.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.raylet.cluster.ring import Ring
 from ftray.store.copy_placement import Domains
 
 log = logging.getLogger("ftray.raylet")
@@ -165,7 +165,8 @@ class PeerNodes:
         """The GCS has sent this node's record, and so all others."""
         self._held: dict[bytes, list[tuple[Message, bytes]]] = {}
         """Notifications for newly linked nodes that have not dialled back yet."""
-        self._ring = Ring(node_id)
+        self._ring: list[bytes] = []
+        """The ids of the nodes among which this one chooses its neighbours, in order."""
         self._neighbours: list[bytes] | None = None
         """None while they are out of date."""
         self._link_neighbours_soon = Debounced(reactor, self._link_neighbours).schedule
@@ -281,7 +282,7 @@ class PeerNodes:
 
     def _link_neighbours(self) -> None:
         if self._listed:
-            self._neighbours = self._ring.neighbours(self._reactor.config.node_neighbours)
+            self._neighbours = neighbours(self._ring, self._node_id, self._reactor.config.node_neighbours)
             for node_id in self._neighbours:
                 self.use(node_id)
 
@@ -345,7 +346,7 @@ class PeerNodes:
         self.dead.pop(node_id, None)
         self.on_joined.emit(record)
         if not peer.of_driver:
-            self._ring.add(node_id)
+            insort(self._ring, node_id)
             self._on_ring_changed()
         if node_id in self.inbound:
             self.on_hello(self.inbound[node_id], ())
@@ -377,7 +378,7 @@ class PeerNodes:
         for table in (self.linked, self.rejoined, self._held):
             table.pop(node_id, None)
         if not peer.of_driver:
-            self._ring.remove(node_id)
+            del self._ring[bisect_left(self._ring, node_id)]
             self._on_ring_changed()
         log.log(logging.INFO if peer.of_driver else logging.WARNING, "node %s: %s", short(node_id), why)
         link, peer.link, peer.routine_exit = peer.link, None, routine
@@ -461,3 +462,16 @@ class PeerNodes:
             self.on_suspects_changed.emit()  # before any lease from it is passed on
             self.on_recovered.emit(peer)
         self.router.dispatch(message, payload, peer)
+
+
+def neighbours(ring: list[bytes], own: bytes, each_side: int) -> list[bytes]:
+    """Returns the nearest nodes on both sides of `own` in the circle of ids. A node stays linked with them while idle.
+
+    They give it places for its first tasks, and show a joining node whether it can be reached. The relation is
+    symmetric, so no node has more neighbours than it chooses. Only a driver's private node is in no other node's
+    circle.
+    """
+    if len(ring) <= 2 * each_side:
+        return list(ring)
+    at = bisect_left(ring, own)
+    return [ring[position % len(ring)] for position in range(at - each_side, at + each_side)]

@@ -1,4 +1,4 @@
-"""Handles the death of workers, and their failure to start: frees what they held, and reports the cause.
+"""Handles workers that die, fail to start or do not suit their work: frees what they held, and reports the cause.
 
 Role: shell, under the reactor's lock. A worker's link may close before or after the fork server reaps it.
 """
@@ -8,13 +8,19 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from ftray.base import system
+from ftray.base.ids import short
+from ftray.base.wire.lease_messages import PreloadMismatch, PreloadVerdict
 from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
+from ftray.gcs.history import events
+from ftray.gcs.history.events import NAME_CHARS_MAX, Error, clip, worker_fault
 from ftray.gcs.state.commands import DeathCauseRecord, WorkerDied
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Event
+from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death, describe_exit
 from ftray.raylet.workers.pool import FAILURES_MAX, LAUNCH_FAILURES_MAX
@@ -24,6 +30,8 @@ log = logging.getLogger("ftray.raylet")
 
 LINGER_MS = 50
 """A process whose link has closed, but which is still there after this time, is killed."""
+EXIT_STATUS_WAIT_MS = 1_000
+STDERR_CHARS_MAX = 1_000
 
 
 class WorkerSupervisor:
@@ -37,6 +45,7 @@ class WorkerSupervisor:
         exits: ExitRecords,
         leases: Leases,
         actors: Actors,
+        history: HistoryWriter,
     ) -> None:
         self._reactor = reactor
         self._status = status
@@ -46,6 +55,7 @@ class WorkerSupervisor:
         self._exits = exits
         self._leases = leases
         self._actors = actors
+        self._history = history
         self.on_start_failures: Event[[list[str]]] = Event()
         """Workers keep dying before they register. The first line is a summary."""
         self.on_reaped: Event[[bytes]] = Event()
@@ -77,6 +87,54 @@ class WorkerSupervisor:
         if client.job_id and not has_successor:
             self._exits.wait(worker_id, wait_ms, report)
         self._reactor.call_later(LINGER_MS, partial(self._kill_lingering, client, self._processes.by_id.get(worker_id)))
+        self._record_fault(client, activity)
+
+    def _record_fault(self, worker: Client, activity: str) -> None:
+        """Enters a crash, or a kill for lack of memory, in the history."""
+        out_of_memory = worker.kill_cause is KillCause.MEMORY
+        exited = worker.exit_reason is not None and not worker.exit_code
+        intended = worker.kill_cause in (KillCause.ROUTINE, KillCause.USER)
+        if not out_of_memory and (exited or intended or self._status.ending_workers):
+            return
+        now_s = system.wall_time()
+
+        def record(cause: DeathCauseRecord | None) -> None:
+            cause = cause or DeathCauseRecord()
+            how = "was killed for lack of memory" if out_of_memory else describe_exit(cause)
+            doing = f" while running {clip(activity, NAME_CHARS_MAX)}" if activity else ""
+            details = cause.reason if out_of_memory else "\n".join(cause.stderr_tail)
+            kind = "OutOfMemoryError" if out_of_memory else "WorkerCrashedError"
+            self._history.record(
+                events.Event(
+                    now_s,
+                    "worker_out_of_memory" if out_of_memory else "worker_crashed",
+                    f"worker pid {worker.pid} on node {short(self._gcs.node_id)} {how}{doing}",
+                    worker_fault(worker.worker_id),
+                    self._gcs.node_id,
+                    worker.worker_id,
+                    worker.job_id,
+                    error=Error.clipped(kind, how, details, STDERR_CHARS_MAX),
+                )
+            )
+
+        self._exits.wait(worker.worker_id, EXIT_STATUS_WAIT_MS, record)
+
+    def on_mismatch(self, client: Client, message: PreloadMismatch) -> None:
+        """Moves work whose worker has found that another kind of worker suits its code. None of that code has run, so
+        the move spends no retry or restart."""
+        moves = True
+        if message.missing:
+            moves = self._leases.preloading.on_needed(client, message.missing)
+        elif message.is_stale:
+            self._leases.preloading.on_stale(client)
+        else:
+            self._leases.preloading.bar(client, message.problem)
+        actor = self._actors.in_worker(client.worker_id)
+        if moves and actor is not None and actor.stage is Stage.CREATING:
+            self._actors.start_over(actor, client)
+            self._processes.kill(client.worker_id, "its libraries do not suit its actor")
+        else:
+            client.link.send(PreloadVerdict(message.request, client.lease_id in self._leases.by_id))
 
     def _kill_lingering(self, client: Client, process: Process | None) -> None:
         same = process is not None and self._processes.by_id.get(client.worker_id) is process

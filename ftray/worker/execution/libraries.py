@@ -1,7 +1,7 @@
 """Tells the node which libraries this worker imports, and gives up work that its preloaded ones do not suit.
 
 Role: shell, in workers. `check` reads the pickles of a task or actor before they are loaded, and may have the raylet
-move the work (`raylet/leasing/preload_mismatches.py`).
+move the work (`raylet/leasing/worker_supervisor.py`).
 
 Rule: only `check` moves work, so user code that has begun is never started again. A mismatch that is found at an import
 is put right in this process, or else printed.
