@@ -19,6 +19,7 @@ PICKLED_AS = {
     "ftray.base.requirements": "ftray.requirements",
     "ftray.base.serialization.by_value": "ftray.worker.by_value",
     "ftray.base.serialization.class_skeletons": "ftray.serialization.class_skeletons",
+    "ftray.base.serialization.codec": "ftray.serialization.codec",
     "ftray.base.serialization.deferred_names": "ftray.worker.late_names",
     "ftray.base.serialization.pickler": "ftray.worker.pickler",
     "ftray.base.serialization.polars_frames": "ftray.serialization.polars_frames",

@@ -40,6 +40,7 @@ from typing import Any, ClassVar, SupportsIndex
 import msgspec
 
 from ftray.base.ids import content_hash
+from ftray.base.pickled_names import stable_name
 from ftray.base.serialization.arrays import aligned
 from ftray.base.serialization.diagnostics import explain, text_of
 from ftray.base.serialization.instructions import modules_imported_by
@@ -368,6 +369,7 @@ def serialize(value: Any, what: str = "value", may_be_compared: bool = False) ->
         raise explain([(what, value)], error, attempt) from error
 
 
+@stable_name
 def deserialize(
     payload: bytes | bytearray | memoryview, on_ref: Callable[..., Any] | None = None, load: Callable[..., Any] = loads
 ) -> Any:
