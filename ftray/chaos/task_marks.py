@@ -18,7 +18,7 @@ from ftray.base.wire.messages import PushActorTask, PushTask
 from ftray.chaos.evidence.observing import observe
 from ftray.chaos.harness_errors import guarded
 from ftray.chaos.trace import mark_resumed
-from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.features import TaskObserver
 
 HOOK = "ftray.chaos.task_marks:install"
 _IDLE = bytes(TASK_ID_BYTES)
@@ -42,7 +42,7 @@ class _Marks(TaskObserver):
         if isinstance(message, PushTask):
             self._mark(message.task_id, message.attempt)
 
-    def on_task_ended(self, message: PushTask | PushActorTask) -> None:
+    def on_reply_queued(self, message: PushTask | PushActorTask) -> None:
         if isinstance(message, PushTask):
             self._mark(_IDLE, 0)
 

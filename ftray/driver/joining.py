@@ -141,9 +141,9 @@ def join(
         core.objects.attach(_arena(core, registered.arena_bytes, timeout_s))
         core_module.set_core(core)
         if trace is not None:
-            from ftray.worker.diagnostics.tracing import Tracer
+            from ftray.features.tracing import Tracer
 
-            core.runtime.observe(Tracer(core.runtime, trace.write))
+            core.runtime.features.attach(Tracer(core.runtime, trace.write))
         if system.owns_interpreter:
             fork_guard.install()
             log_delivery.install()

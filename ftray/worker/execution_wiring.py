@@ -95,7 +95,7 @@ class Execution:
         scoreboard: Scoreboard | None,
     ) -> None:
         def start_tracing() -> None:
-            from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
+            from ftray.features.tracing import trace_worker  # few jobs are traced
 
             trace_worker(runtime, raylet, functions.task_name)
 

@@ -331,8 +331,7 @@ class Submitter:
         core = self._core
         call.task = task
         call.payload = payload
-        if core.runtime.observer is not None:
-            core.runtime.observer.on_checkpointed_call(task)
+        core.runtime.features.on_checkpointed_call(task)
         if core.runtime.endpoint:
             if call.inputs:
                 core.callbacks.prepare()

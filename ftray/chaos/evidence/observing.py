@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftray.owner.features import HOOKS, TaskObserver, process_features
 from ftray.owner.shell.core import core_or_none
-from ftray.owner.shell.runtime.observer import EVENTS, TaskObserver, process_observers
 
 Guard = Callable[[Callable[..., object]], Callable[..., None]]
 """Makes a function report its exceptions as the harness's."""
@@ -16,7 +16,7 @@ Guard = Callable[[Callable[..., object]], Callable[..., None]]
 
 def observe(observer: TaskObserver, guard: Guard) -> None:
     """Observes all later runtimes of this process and its forks, and the one that exists when a setup hook runs."""
-    vars(observer).update({name: guard(getattr(observer, name)) for name in EVENTS if name in vars(type(observer))})
-    process_observers.append(observer)
+    vars(observer).update({name: guard(getattr(observer, name)) for name in HOOKS if name in vars(type(observer))})
+    process_features.append(observer)
     if (core := core_or_none()) is not None:
-        core.runtime.observe(observer)
+        core.runtime.features.attach(observer)

@@ -24,8 +24,8 @@ from ftray.chaos.evidence.observing import Guard, observe
 from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
+from ftray.owner.features import TaskObserver
 from ftray.owner.shell.core import get_core
-from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
 
@@ -119,9 +119,9 @@ class Recorder(TaskObserver):
         if core.checkpoints is not None:
             self.add("resumable")
 
-    def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
         if not task.method.startswith("__"):
-            self.add("keyed" if task.idempotency_key else "call", f"{actor_name}.{task.method}")
+            self.add("keyed" if task.idempotency_key else "call", f"{task.actor.name}.{task.method}")
 
     def on_task_submitted(self, task: TaskRecord) -> None:
         self.add("task", self._name_of(task))

@@ -40,9 +40,9 @@ from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
 from ftray.chaos.verdicts.repeats import Repeatable, RepeatComparer
+from ftray.owner.features import TaskObserver
 from ftray.owner.shell.core import get_core
 from ftray.owner.shell.runtime.context import current_task
-from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
 
@@ -204,9 +204,9 @@ class _Observer(TaskObserver):
             _append(Path(self._link, f"function-{key[0].hex()}"), Callee(task.function.name, retries=key[1]))
             self._submitted.add(key)
 
-    def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
         if (context := current_task.get()) is not None and self._worker is not None:
-            self._worker.calls_actor(context.task_id, f"{actor_name}.{task.method}")
+            self._worker.calls_actor(context.task_id, f"{task.actor.name}.{task.method}")
 
     def on_actor_starting(self, spec: ActorCreation) -> None:
         self._actor = Callee(spec.class_name, True, spec.max_task_retries, spec.max_restarts, spec.durable)

@@ -228,7 +228,7 @@ class Core:
         objects = self.objects
         ids = entries.keys()
         if (
-            self.runtime.observer is not None
+            self.runtime.features.watches_all
             or self.checkpoints is not None
             or objects.sites
             or objects.irreplaceable

@@ -165,8 +165,8 @@ class Lane:
                 host.runtime.reactor.internal_error("the reply to a failed call", failure)
         finally:
             host.state.started.pop(message.task_id, None)
-            if host.runtime.observer is not None:
-                host.runtime.observer.on_task_ended(message)
+            if host.runtime.features.watches_all:
+                host.runtime.features.on_reply_queued(message)
         self.on_replied()
 
 

@@ -146,8 +146,8 @@ class BaseMode(ActorMethods):
         finally:
             current_task.reset(variable)
             running.pop(message.task_id, None)
-            if host.runtime.observer is not None:
-                host.runtime.observer.on_task_ended(message)
+            if host.runtime.features.watches_all:
+                host.runtime.features.on_reply_queued(message)
         if not deferred.defer(link, message, payload, self.ordered_group(message)):
             self.call(link, message, payload, context)
 

@@ -97,8 +97,7 @@ class ActorStartup:
         self._libraries.on_actor_starting(message.may_wait)
         self._host.detached = self._runtime.detached = not message.owner
         self._runtime.actor_place = spec.place
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_actor_starting(spec)
+        self._runtime.features.on_actor_starting(spec)
         if spec.asynchronous == "trio" and not spec.durable:
             from ftray.worker.actor_host.trio_mode import TrioMode  # few workers need it
 
@@ -172,8 +171,8 @@ class ActorStartup:
             state.exit_reason = "the actor could not start" if spec.durable else "the actor's constructor raised"
             if is_own_error and not runtime.detached and runtime.config.report_unread_errors:
                 self._tell_creator(spec, text.decode())
-        elif runtime.observer is not None:
-            runtime.observer.on_actor_started(spec, lambda: state.actor and state.actor.instance)
+        else:
+            runtime.features.on_actor_started(spec, lambda: state.actor and state.actor.instance)
 
     def _tell_creator(self, spec: ActorCreation, traceback: str) -> None:
         answer = Answer()

@@ -61,8 +61,8 @@ class ArgumentLoader:
 
     def load_call(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any], bool]:
         """The arguments of an actor call, and whether it holds references. For `wait`, see `load_with_refs`."""
-        if self._runtime.observer is not None:  # every mode begins a call here
-            self._runtime.observer.on_task_started(message)
+        if self._runtime.features.watches_all:  # every mode begins a call here
+            self._runtime.features.on_task_started(message)
         if message.deps or (message.args_bytes and payload.find(b"ftray") >= 0):
             try:
                 args, kwargs = self.load_with_refs(message, payload, wait, is_call=True)
@@ -146,8 +146,8 @@ class ArgumentLoader:
                     _fill(args, kwargs, pointers, values)
             finally:
                 self._events.record_fetch(message.task_id, started_s)
-        if runtime.observer is not None:
-            runtime.observer.on_arguments_loaded(message)
+        if runtime.features.watches_all:
+            runtime.features.on_arguments_loaded(message)
         return args, kwargs
 
 

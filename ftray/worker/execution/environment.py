@@ -82,8 +82,7 @@ class JobSetup:
     def on_assigned(self, message: WorkerAssigned) -> None:
         """Assigns the worker to a job. From the loop, under the runtime's lock."""
         runtime = self._runtime
-        if runtime.observer is not None:
-            runtime.observer.on_job_assigned()
+        runtime.features.on_job_assigned()
         runtime.job_id = message.job_id
         runtime.namespace = message.namespace
         # Ids created outside tasks (by a hook or a user thread) must be unique to this process.

@@ -72,8 +72,7 @@ class Executor:
         self._is_lossless = is_lossless
         self._meter = meter
         self._pauses = pauses
-        if runtime.observer is not None:
-            runtime.observer.on_worker_built(state)
+        runtime.features.on_worker_built(state)
 
     def run(self) -> None:
         """Returns when the worker must exit."""

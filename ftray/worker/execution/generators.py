@@ -296,8 +296,8 @@ class GeneratorRunner:
     def _reply(self, run: GeneratorRun, started: float, held: bool) -> None:
         state = self._state
         message = run.message
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_generator_ended(message)
+        if self._runtime.features.watches_all:
+            self._runtime.features.on_generator_ended(message)
         if state.last_task:
             state.retire(MAX_CALLS)
         work_us = int((system.perf_counter() - started) * 1e6)
@@ -321,8 +321,8 @@ class GeneratorRunner:
         message = run.message
         index = run.window.sent
         fixed = message.num_returns > 0
-        if runtime.observer is not None:
-            runtime.observer.on_value_returned(message, index, item)
+        if runtime.features.watches_all:
+            runtime.features.on_value_returned(message, index, item)
         serialized = serialize(item, f"return value {index}" if fixed else f"item {index}", run.is_compared)
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)
@@ -374,8 +374,8 @@ class GeneratorRunner:
             self._flush_scheduled = True
             with runtime.lock:
                 runtime.reactor.call_later(FLUSH_DELAY_MS, self._on_flush_timer)
-        if runtime.observer is not None:
-            runtime.observer.on_item_sent(message)
+        if runtime.features.watches_all:
+            runtime.features.on_item_sent(message)
         return flushes
 
     def _store(self, run: GeneratorRun, index: int, item: Any, serialized: Serialized) -> TaskYield:

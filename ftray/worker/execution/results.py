@@ -103,9 +103,9 @@ class ResultWriter:
         """Serialises the result and replies."""
         runtime = self._runtime
         state = self._state
-        if runtime.observer is not None:
-            runtime.observer.on_value_returned(message, -1, result)
-            runtime.observer.on_task_ran(message, started, False)
+        if runtime.features.watches_all:
+            runtime.features.on_value_returned(message, -1, result)
+            runtime.features.on_task_ran(message, started, False)
         count = message.num_returns
         if count < 0 or (count > 1 and type(result) is not tuple and yields_returns(message, result)):
             self._generators.run(link, message, result, started, held)
@@ -220,8 +220,8 @@ class ResultWriter:
         runtime = self._runtime
         state = self._state
         error = readable(error)
-        if runtime.observer is not None:
-            runtime.observer.on_task_ran(message, started, True)
+        if runtime.features.watches_all:
+            runtime.features.on_task_ran(message, started, True)
         if state.forked:
             end_child(error)
         if state.last_task:

@@ -91,7 +91,7 @@ class TaskRunner:
     def run(self, link: Link, message: PushTask, payload: Any) -> None:
         """Runs a function and queues its reply."""
         state = self._state
-        observer = self._runtime.observer
+        features = self._runtime.features
         task_id = message.task_id
         state.link = link
         state.running = message
@@ -106,8 +106,8 @@ class TaskRunner:
             count = self._calls[message.function_id] = self._calls.get(message.function_id, 0) + 1
             state.last_task = count >= message.max_calls
         started = state.started[task_id] = system.perf_counter()
-        if observer is not None:
-            observer.on_task_started(message)
+        if features.watches_all:
+            features.on_task_started(message)
         context = TaskContext(b"", task_id, message.attempt)  # `task_context`, inlined
         context.link = link
         if message.has_repeated_parent:
@@ -129,8 +129,8 @@ class TaskRunner:
                 self._before_user_code()
                 check = None if self._libraries is None else partial(self._libraries.check, payload)
                 function = self._functions.load(message.function_id, link.peer, check)
-                if observer is not None:
-                    observer.on_function_loaded(message.function_id, function)
+                if features.watches_all:
+                    features.on_function_loaded(message.function_id, function)
             elif self._libraries is not None and b"environ" in payload:  # Code in the arguments may set variables.
                 self._libraries.check(payload)
             context.function_name = function.__name__
@@ -146,8 +146,8 @@ class TaskRunner:
                 else:
                     args, kwargs = deserialize_args(payload)
             if self._variables and (variables := self._variables.get(message.function_id)) is not None:
-                if (kwargs or variables.may_differ) and variables.restore(kwargs) and observer is not None:
-                    observer.on_function_loaded(message.function_id, function)
+                if (kwargs or variables.may_differ) and variables.restore(kwargs) and features.watches_all:
+                    features.on_function_loaded(message.function_id, function)
             if message.timed:
                 self._clock.start(link, task_id)
             result = function() if args is None else function(*args, **kwargs)
@@ -171,6 +171,6 @@ class TaskRunner:
             if held:
                 state.payload = b""
             del state.started[task_id]
-            if observer is not None:
-                observer.on_task_ended(message)
+            if features.watches_all:
+                features.on_reply_queued(message)
             state.running = None

@@ -7,7 +7,7 @@ import pytest
 import ftray
 from chaos.programs import Shape
 from ftray.chaos.evidence.observing import observe
-from ftray.owner.shell.runtime.observer import TaskObserver
+from ftray.owner.features import TaskObserver
 from property_tests.searches.cluster.runner import simulate
 
 
@@ -27,7 +27,7 @@ class Log(TaskObserver):
     def on_generator_ended(self, message):
         self.events.append("last item")
 
-    def on_task_ended(self, message):
+    def on_reply_queued(self, message):
         self.events.append("ended")
 
     def on_task_failed(self, task, error):

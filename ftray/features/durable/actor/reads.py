@@ -62,5 +62,4 @@ class WriteCheck:
             name,
             ", ".join(attributes),
         )
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_read_only_write(name, attributes)
+        self._runtime.features.on_read_only_write(name, attributes)

@@ -128,8 +128,8 @@ class CallRunner:
         if has_refs:
             with self._runtime.lock:
                 self._end_task(call)
-        if self._runtime.observer is not None and request is None:
-            self._runtime.observer.on_task_ran(message, started, failed)
+        if self._runtime.features.watches_all and request is None:
+            self._runtime.features.on_task_ran(message, started, failed)
         call.work_us = int((system.perf_counter() - started) * 1e6)
         if is_logged and request is None:
             self._log(call, data, context)
@@ -284,9 +284,8 @@ class CallRunner:
         message = PushActorTask(logged.task_id, self._spec.task_id, logged.method, logged.num_returns)
         call = Call(message, b"", NO_CALLER)
         call.digests = [] if self._checks_replay else None
-        observer = self._runtime.observer if self._checks_replay else None
-        if observer is not None:
-            observer.on_replay_started(self.methods.instance)
+        if self._checks_replay:
+            self._runtime.features.on_replay_started(self.methods.instance)
         variable = current_task.set(self._context_of(message, True))
         try:
             self._invoke(call, self.methods.method(message), *deserialize_args(logged.args))
@@ -295,8 +294,8 @@ class CallRunner:
         finally:
             current_task.reset(variable)
             self.context = None
-        if observer is not None:
-            observer.on_replay_ended(logged.task_id, logged.method, self.methods.instance)
+        if self._checks_replay:
+            self._runtime.features.on_replay_ended(logged.task_id, logged.method, self.methods.instance)
         return _digest(call)
 
 

@@ -171,8 +171,8 @@ class ObjectAccess(StoreClient):
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """An object owned here has no references left."""
-        if self.runtime.observer is not None:
-            self.runtime.observer.on_object_freed(object_id)
+        if self.runtime.features.watches_all:
+            self.runtime.features.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.freed_bytes += entry.value.size
         elif self.unread.held:
@@ -851,8 +851,8 @@ class ObjectAccess(StoreClient):
             rest = refs[1:]
             if rest:
                 self._rest = id(rest), len(rest), id(rest[-1])
-            if runtime.observer is not None:
-                runtime.observer.on_wait_ended(False)
+            if runtime.features.watches_all:
+                runtime.features.on_wait_ended(False)
             return [refs[0]], rest
         with runtime.lock:
             runtime.process_releases()
@@ -883,8 +883,8 @@ class ObjectAccess(StoreClient):
         rest += refs[start:]
         if rest:
             self._rest = id(rest), len(rest), id(rest[-1])
-        if runtime.observer is not None:
-            runtime.observer.on_wait_ended(len(ready) < num_returns)
+        if runtime.features.watches_all:
+            runtime.features.on_wait_ended(len(ready) < num_returns)
         return [refs[index] for index in ready], rest
 
     def _ready(self, refs: list[Any], most: int) -> list[int]:

@@ -360,8 +360,8 @@ class StoreClient:
             serialized.write_into(target)
 
     def _on_written(self, object_id: bytes, pin: Pin, keep: bool) -> None:
-        if self.runtime.observer is not None:
-            self.runtime.observer.on_object_stored(object_id_of(object_id))
+        if self.runtime.features.watches_all:
+            self.runtime.features.on_object_stored(object_id_of(object_id))
         if keep:
             self.pins[object_id] = pin
         else:
@@ -401,8 +401,8 @@ class StoreClient:
             self._abort(m.AbortObject(object_id))
             raise
         with runtime.lock:
-            if runtime.observer is not None:
-                runtime.observer.on_object_stored(object_id_of(object_id))
+            if runtime.features.watches_all:
+                runtime.features.on_object_stored(object_id_of(object_id))
             self._raylet.send(m.SealObject(object_id, checksum))
             self._raylet.send(m.ReleaseObjects((object_id,)))
             runtime.reactor.flush_dirty()

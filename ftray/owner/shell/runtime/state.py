@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import reduce
 from typing import TYPE_CHECKING, Protocol
 
 from ftray.base import system
@@ -19,12 +18,12 @@ from ftray.base.config import Config
 from ftray.base.wire.internal_errors import end_worker, log_error
 from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
+from ftray.owner.features import Features
 from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.current_directory import CurrentDirectory, current_directory
 from ftray.owner.shell.runtime.escapes import EscapeRecorder, SuccessorHooks
-from ftray.owner.shell.runtime.observer import TaskObserver, both, process_observers
 
 if TYPE_CHECKING:
     from ftray.base.wire.background import BackgroundLoop
@@ -92,11 +91,7 @@ class Runtime:
         self.root_context = TaskContext(b"", b"")
         self.actor_place = b""
         """The placement group of the actor hosted here."""
-        self.observer: TaskObserver | None = None
-        """Set while the job is traced, or a harness watches it."""
-        self._observers: dict[type, TaskObserver] = {}
-        for observer in process_observers:
-            self.observe(observer)
+        self.features = Features()
         self.escapes: EscapeRecorder | None = None
         self.successor: SuccessorHooks | None = None
         """Set in a process that has replaced an owner."""
@@ -126,11 +121,6 @@ class Runtime:
         self.endpoint = endpoint
         self.directory.home = current_directory()
         self.reactor.open()
-
-    def observe(self, observer: TaskObserver) -> None:
-        """Adds an observer, in place of an earlier one of its class."""
-        self._observers[type(observer)] = observer
-        self.observer = reduce(both, self._observers.values())
 
     def add_lock(self, lock: system.RLock) -> None:
         """A thread that holds `lock` also counts as `inside` the runtime."""

@@ -232,12 +232,13 @@ class ActorSubmitter:
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
         """Sends or queues a call, in order. Not under the lock. Raises PendingCallsLimitExceeded."""
         runtime = self._runtime
-        if runtime.observer is not None:
-            runtime.observer.on_call_submitted(calls.name, task)
         if runtime.inside():
             runtime.check_entry()
         task_id = task.task_id
         task.actor = calls
+        features = runtime.features
+        if features.watches_all:
+            features.on_call_submitted(task, payload)
         outbox = runtime.outbox
         if outbox is not None and calls.durable is not None:
             outbox.assign_key(task, payload)

@@ -112,8 +112,7 @@ class OwnerHistory:
         if len(self._differences) >= DIFFERENCES_MAX:
             self._differences.clear()
         self._differences.add((name, outcome))
-        if runtime.observer is not None:
-            runtime.observer.on_attempts_differed(task)
+        runtime.features.on_attempts_differed(task)
         text = f"{name} gave another result when it ran again: {outcome.value}"
         place = runtime.node_id, runtime.worker_id, runtime.job_id
         examples = (Example(task.task_id, name),)

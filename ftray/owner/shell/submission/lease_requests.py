@@ -75,7 +75,7 @@ class LeaseRequests:
         """Sends changed demands and returned leases to the raylet, at once."""
         dispatcher = self._dispatcher
         raylet = self._raylet
-        observer = self._runtime.observer
+        features = self._runtime.features
         if dispatcher.lagging:
             dispatcher.demands.update(dispatcher.lagging)
             dispatcher.lagging.clear()
@@ -83,8 +83,7 @@ class LeaseRequests:
             self._groups.fail_removed()
             for cls in dispatcher.demands.values():
                 cls.sent_want = cls.want
-                if observer is not None:
-                    observer.on_leases_requested(cls.name, cls.want)
+                features.on_leases_requested(cls.name, cls.want)
                 raylet.note_exit_reports()
                 raylet.send(
                     LeaseDemand(
@@ -109,8 +108,7 @@ class LeaseRequests:
                 cls.declared = True
             dispatcher.demands.clear()
         if dispatcher.returns:  # after the lower demand, or the returned leases would be granted again
-            if observer is not None:
-                observer.on_leases_returned(dispatcher.returns)
+            features.on_leases_returned(dispatcher.returns)
             raylet.send(ReturnLeases(tuple(dispatcher.returns)))
             dispatcher.returns.clear()
         if dispatcher.shrunk:

@@ -117,8 +117,8 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         runtime = self._runtime
-        if runtime.observer is not None:
-            runtime.observer.on_task_finished(task, ())
+        if runtime.features.watches_all:
+            runtime.features.on_task_finished(task, ())
         object_id = task.task_id + INDEX0
         entry = runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
@@ -292,8 +292,8 @@ class TaskManager:
             self._policy.before_stored(task, stored[0].node_id, message.store_bytes, message.store_used)
         if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
             return
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_task_finished(task, message.returns)
+        if self._runtime.features.watches_all:
+            self._runtime.features.on_task_finished(task, message.returns)
         if task.cancelled:
             self.discard_cancelled(task, message, worker_id, endpoint)
             return
@@ -387,8 +387,8 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         resolve()
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_task_finished(task, ())
+        if self._runtime.features.watches_all:
+            self._runtime.features.on_task_finished(task, ())
         self._after_end(task, ALL_RETURNS, None)
 
     def fail_for_argument(self, task: TaskRecord, failed: Entry) -> None:
@@ -428,8 +428,8 @@ class TaskManager:
             error = self.cancellation_error(task, has_run=was_interrupted or error is RETURNED)
         if self.checkpoints is not None:
             self.checkpoints.on_failed(task)
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_task_failed(task, error)
+        if self._runtime.features.watches_all:
+            self._runtime.features.on_task_failed(task, error)
         if self.on_end and (on_end := self.on_end.pop(task.task_id, None)) is not None:
             on_end(True)
         self.log.on_failed(task, error)

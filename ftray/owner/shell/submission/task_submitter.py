@@ -136,8 +136,9 @@ class TaskSubmitter:
         `first_id` is the caller's copy of the first return's id, if it has one. Sharing it saves 64 bytes per task.
         """
         runtime = self._runtime
-        if runtime.observer is not None:
-            runtime.observer.on_task_submitted(task)
+        features = runtime.features
+        if features.watches_all:
+            features.on_task_submitted(task)
         if runtime.inside():
             runtime.check_entry()
         entries = runtime.entries
@@ -170,7 +171,9 @@ class TaskSubmitter:
             if self._objects.sites is not None:
                 note_site(self._objects.sites, task_id + INDEX0)
             dispatcher = self.dispatcher
-            if task.frame and runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
+            if task.frame and (lease := dispatcher.try_push(task)) is not None:
+                if features.watches_all:
+                    features.on_task_pushed(task, lease)
                 link = lease.link
                 link.out += task.frame
                 task.push_number = lease.push_count = lease.push_count + 1
@@ -221,8 +224,7 @@ class TaskSubmitter:
     def start(self, task: TaskRecord, payload: bytes) -> None:
         """Sends or queues a DEFERRED task."""
         self.table.move(task, TAKEN)
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_task_submitted(task)
+        self._runtime.features.on_task_submitted(task)
         task.args = payload
         if task.deps and self.waits(task):
             self._runtime.flush()
@@ -293,7 +295,7 @@ class TaskSubmitter:
     def push(self) -> None:
         """Sends what the dispatcher decided."""
         dirty = self._runtime.reactor.dirty
-        observer = self._runtime.observer
+        features = self._runtime.features
         pushes = self.dispatcher.pushes
         may_lose_objects = self._reconstruction.enabled
         while pushes:
@@ -314,8 +316,8 @@ class TaskSubmitter:
                     link = self._open_channel(lease)
                 elif link.closed:
                     continue
-                if observer is not None:
-                    observer.on_task_pushed(task, lease)
+                if features.watches_all:
+                    features.on_task_pushed(task, lease)
                 out = link.out
                 frame = task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
                 out += frame if task.cls is lease.cls else _with_resources(frame, task, lease)
@@ -363,8 +365,7 @@ class TaskSubmitter:
     # --- leases ------------------------------------------------------------------------------------------------------
 
     def on_lease_granted(self, message: LeaseGranted) -> None:
-        if self._runtime.observer is not None:
-            self._runtime.observer.on_lease_granted(message)
+        self._runtime.features.on_lease_granted(message)
         dispatcher = self.dispatcher
         cls = dispatcher.by_id.get(message.class_id)
         if cls is None or (message.backfill_ms and not self._policy.may_backfill(cls, message.backfill_ms)):

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from ftray.chaos.aiming import Moment, Site
 from ftray.chaos.verdicts.diagnosis import Callee
+from ftray.owner.features import TaskObserver
 from ftray.owner.shell.runtime.context import current_task
-from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.owner.tasks.records import TaskRecord
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
@@ -86,11 +86,11 @@ class Calls(TaskObserver):
     def on_task_submitted(self, task: TaskRecord) -> None:
         self._add(task, task.function.own_name, False)
 
-    def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
         if (caller := self.by_id.get(task.parent_id)) is not None:
             caller.has_effects = True
         if not task.method.startswith("__ftray_"):
-            self._add(task, f"{actor_name}.{task.method}", True)
+            self._add(task, f"{task.actor.name}.{task.method}", True)
 
     def _add(self, task: TaskRecord, name: str, actor: bool) -> None:
         call = Call(name, actor, task.retries_left, task.options.timeout_s, task.num_returns < 0)
@@ -141,7 +141,7 @@ class Calls(TaskObserver):
             self._note(call, "has run")
             self._on_moment(call, "ran", "")
 
-    def on_task_ended(self, message: Push) -> None:
+    def on_reply_queued(self, message: Push) -> None:
         call = self.by_id.get(message.task_id)
         if call is not None and call.streams and call.yields:
             self._on_ran(call)

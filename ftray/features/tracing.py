@@ -12,8 +12,8 @@ from ftray.base import system
 from ftray.base.ids import return_id, short_object
 from ftray.base.wire.messages import IN_STORE, LeaseGranted, TraceEvents, Value
 from ftray.base.wire.traces import event_line
+from ftray.owner.features import TaskObserver
 from ftray.owner.shell.rpc.raylet_client import RayletClient
-from ftray.owner.shell.runtime.observer import TaskObserver
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
@@ -38,8 +38,8 @@ class Tracer(TaskObserver):
     def on_task_submitted(self, task: TaskRecord) -> None:
         self._emit("task_submitted", task=task.function.name, id=short_object(task.task_id), needs=_needs(task))
 
-    def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
-        name = f"{actor_name}.{task.method}"
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
+        name = f"{task.actor.name}.{task.method}"
         self._emit("call_submitted", task=name, id=short_object(task.task_id), needs=_needs(task))
 
     def on_leases_requested(self, class_name: str, count: int) -> None:
@@ -97,4 +97,4 @@ def trace_worker(runtime: Runtime, raylet: RayletClient, task_name: Callable[[Pu
             raylet.send(TraceEvents(line))
             runtime.reactor.flush_dirty()
 
-    runtime.observe(Tracer(runtime, write, task_name))
+    runtime.features.attach(Tracer(runtime, write, task_name))
