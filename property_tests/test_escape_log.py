@@ -34,15 +34,18 @@ class Records(RuleBasedStateMachine):
         self.table = ReferenceTable(OWNER)
         self.states = ObjectTable(self.table.entries)
         self.lineage = Lineage(1 << 30)
-        self.references = LineageReferences(self.lineage, self.table, lambda object_id: None)
+        self.references = LineageReferences(self.lineage, self.table, lambda object_id: None, self)
         self.log = EscapeLog(self.table, self.lineage, Uses(self.table.entries, self.lineage), self)
-        self.references.on_changed = lambda task_id, holds: self.log.on_task_changed(task_id)
+        self.references.is_watched = True
         self.cls = TaskDispatcher(TaskTable(), 8, 8, 1000.0, 1000.0).class_for("shape", {"CPU": 1.0}, "f")
         self.numbers = itertools.count(1)
         self.held = []
         self.tasks = {}
         self.escaped = set()
         self.stored = {}
+
+    def on_lineage_changed(self, task_id, released):
+        self.log.on_task_changed(task_id)
 
     # --- the log's questions ---
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.owner.tasks.progress import Budget, Limits, Saved, rank_of
-from ftray.owner.tasks.progress_values import NO_KEY, Values, in_parts
+from ftray.features.progress.saved import Budget, Limits, Saved, rank_of
+from ftray.features.progress.values import NO_KEY, Values, in_parts
 from ftray.raylet.scheduling.loss_rate import FADE_S, SPOT_S, LossRate
 
 

@@ -51,6 +51,7 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
+from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
@@ -59,7 +60,6 @@ from ftray.owner.shell.core import Core, core_or_none
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task
-from ftray.owner.shell.runtime.outbox import ActorOptions
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 if TYPE_CHECKING:
@@ -262,7 +262,7 @@ class ActorClass(Makes[T, P]):
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
         if creation.adopted:
             complete_adoption(core, register)
-        if core.runtime.outbox is not None:
+        if core.outbox is not None:
             constructor = TaskRecord(
                 actor_id,
                 FunctionInfo(b"", f"{facts.class_name} {register.name}"),
@@ -275,7 +275,7 @@ class ActorClass(Makes[T, P]):
             )
             observable = ActorOptions(register.resources, getattr(register, "where", None), creation.environment)
             is_private = creation.adopted and not options.get("get_if_exists")
-            core.runtime.outbox.on_created(constructor, packed, observable, is_private)
+            core.outbox.on_created(constructor, packed, observable, is_private)
         if kept:
             kept.clear()
         handle: ActorHandle = ActorHandle(handle_ref, facts)

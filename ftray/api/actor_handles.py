@@ -278,9 +278,9 @@ class ActorMethod(Method[P, R]):
         )
         task.method = method.name
         task.idempotency_key = self._idempotency_key
-        if core.runtime.outbox is not None and not handle._ftray_facts.durable:
+        if core.runtime.features.watches_all and core.outbox is not None and not handle._ftray_facts.durable:
             task.actor = method.calls
-            if earlier := core.runtime.outbox.results_of_earlier_run(task, data):
+            if earlier := core.outbox.results_of_earlier_run(task, data):
                 return earlier
         core.actors.submit(method.calls, task, data)
         if follow is not None:

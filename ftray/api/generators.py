@@ -125,8 +125,7 @@ class ObjectRefGenerator(Generic[R]):
             done = False
             try:
                 check_current(self._ftray_completion_ref)
-                if core.runtime.outbox is not None:
-                    core.runtime.outbox.on_waiting(False)
+                core.runtime.features.on_waiting(False)
                 await waiter.wait()
                 done = True
             finally:

@@ -154,7 +154,7 @@ class RemoteFunction(Runs[F]):
             info = info.measured_separately(options.name)
         retriable = max_retries != 0
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
-        is_plain = retriable and options.copies == 1 and checkpointing is None and core.runtime.outbox is None
+        is_plain = retriable and options.copies == 1 and checkpointing is None and core.outbox is None
         may_slice = is_plain and config.pack_returns and num_returns >= SLICES_MIN
         environment = core.runtime.environment
         if self._options.get("runtime_env"):
@@ -283,7 +283,7 @@ class RemoteFunction(Runs[F]):
         )
         if count != 1:
             task.slices = binding.slices
-        if runtime.outbox is not None and (earlier := runtime.outbox.results_of_earlier_run(task, data)):
+        if runtime.features.watches_all and core.outbox and (earlier := core.outbox.results_of_earlier_run(task, data)):
             return earlier
         first_id = task_id + INDEX0
         if submit is None:

@@ -289,7 +289,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
         core.ownership_transfer().hand_over(list)
     with core.runtime.lock:
         core.objects.error_reports.close(job_ends=True)
-        core.escapes.discard()
+        core.runtime.features.before_exit()
         if outcome is not None:
             core.task_manager.history.record(outcome)
         core.task_manager.history.close()

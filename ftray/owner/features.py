@@ -18,7 +18,7 @@ the owner).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -170,8 +170,8 @@ class Feature:
     def on_object_stored(self, object_id: bytes) -> None:
         """Frequent: `SealObject` is sent."""
 
-    def on_object_trimmed(self, object_id: bytes) -> None:
-        """An owned container has lost slices, and has a new size."""
+    def on_objects_changed(self, object_ids: Iterable[bytes]) -> None:
+        """These owned objects have another size, or other durable actors among their borrowers."""
 
     def on_value_lost(self, object_id: bytes, is_withdrawn: bool) -> None:
         """An owned object that had a value is pending again. `is_withdrawn`: the next value may differ."""
@@ -278,6 +278,7 @@ class TaskObserver(Feature):
 
 HOOKS = frozenset(name for name, value in vars(Feature).items() if callable(value))
 
+NO_FEATURE = Feature()
 process_features: list[Feature] = []
 """Each new owner in this process, and in those that it forks, starts with these features."""
 
@@ -294,11 +295,11 @@ class Features(Feature):
             self.attach(feature)
 
     def attach(self, feature: Feature) -> None:
-        """Adds a feature, in place of an earlier one of its class."""
+        """Adds the hooks that the feature's own class defines, in place of an earlier feature of that class."""
         self._attached[type(feature)] = feature
         features = self._attached.values()
-        for name in _overridden(type(feature)):
-            hooks = [getattr(each, name) for each in features if name in _overridden(type(each))]
+        for name in HOOKS.intersection(vars(type(feature))):
+            hooks = [getattr(each, name) for each in features if name in vars(type(each))]
             setattr(self, name, hooks[0] if len(hooks) == 1 else partial(_call_each, hooks))
         self.watches_all = any(each.watches_all for each in features)
         self.interests[:] = [x.watches_all or x.watched for x in features if x.watches_all or x.watched is not _NONE]
@@ -308,11 +309,6 @@ class Features(Feature):
 
 
 _NONE = Feature.watched
-
-
-@cache
-def _overridden(kind: type) -> frozenset[str]:
-    return HOOKS.intersection(name for base in kind.__mro__ if base is not Feature for name in vars(base))
 
 
 def _call_each(hooks: list[Callable[..., Any]], *arguments: object) -> Any:

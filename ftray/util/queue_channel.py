@@ -105,7 +105,7 @@ class HandleEnd:
             return USE_CALL
         core = self._core
         # Durable actors and checkpointed tasks record the calls that they make.
-        if core is not core_or_none() or core.runtime.outbox is not None or core.on_actor_call is not None:
+        if core is not core_or_none() or core.outbox is not None or core.on_actor_call is not None:
             return USE_CALL
         if self._calls.state != ALIVE or self._calls.unfinished:
             return USE_CALL

@@ -113,6 +113,7 @@ def add_submission(core: Core, **types: Any) -> None:
         core.keepers,
         core.callbacks,
         core.callers,
+        lambda task: core.checkpoints.key_of(task) if core.checkpoints else None,
         **types,
     )
     core.task_manager = built.task_manager
@@ -126,6 +127,7 @@ def add_submission(core: Core, **types: Any) -> None:
     core.ownership_transfer = built.ownership_transfer
     core.reconstruction = built.reconstruction
     core.recovery = built.recovery
+    core.receipts = built.receipts
     core.escapes = built.escapes
     core.policy = built.policy
     core.garbage = built.garbage

@@ -17,6 +17,7 @@ from ftray.base.wire.durable_calls import split_key
 from ftray.base.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.base.wire.task_messages import PauseOutput
 from ftray.features.durable.caller.keeping import Keepers, KeptReferences
+from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.succession.worker.crashed_callers import CrashedCallers
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.waste_hints import LIBRARIES
@@ -90,6 +91,7 @@ class Execution:
         output: OutputCapture,
         report_tasks: Callable[[], None],
         keepers: Keepers,
+        receipts: Receipts,
         groups: GroupWatcher,
         costs: OwnerCosts,
         scoreboard: Scoreboard | None,
@@ -103,7 +105,7 @@ class Execution:
             from ftray.features.durable.actor.startup import Submitters, start_durable  # few actors are durable
 
             kept = KeptReferences(runtime, peers, keepers, state.actor_id)
-            submitters = Submitters(function_table, submitter, actors, canceller, groups)
+            submitters = Submitters(function_table, submitter, actors, canceller, groups, receipts)
             return start_durable(
                 runtime, host, receiver, replies, objects, raylet, gcs, liveness, peers, kept, submitters, spec, load
             )

@@ -120,6 +120,7 @@ def worker_main(start: WorkerStart) -> None:
         output,
         core.unfinished_tasks.report_exit,
         core.keepers,
+        core.receipts,
         core.groups,
         core.task_manager.costs,
         scoreboard,

@@ -25,8 +25,8 @@ def have_adopted(core: Core, parent_id: bytes, creation: ActorCreation, register
     if parent is None:
         return register
     creation.adopted = True
-    if register.name and not register.get_if_exists and core.runtime.outbox is not None:
-        core.runtime.outbox.before_creating(register.actor_id, register.name)
+    if register.name and not register.get_if_exists and core.outbox is not None:
+        core.outbox.before_creating(register.actor_id, register.name)
     node_id = register.owner_node_id if parent.detached else parent.owner_node_id
     return msgspec.structs.replace(
         register, owner_worker_id=parent.owner_worker_id, owner_node_id=node_id, detached=parent.detached
@@ -51,5 +51,4 @@ def complete_adoption(core: Core, register: RegisterActor) -> None:
         else:
             registered.give(None)
     core.gcs.wait(registered, "the creation of an actor")
-    if runtime.escapes is not None:
-        runtime.escapes.wait([handle_id])
+    core.escapes.wait([handle_id])

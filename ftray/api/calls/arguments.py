@@ -111,7 +111,7 @@ def serialize_code(core: Core, code: Any, name: str, using: Any = None) -> tuple
     with noting_pinned() as captured:
         data, function_id = serialize_function(code, using)
     info = FunctionInfo(function_id, name)
-    if captured and core.runtime.escapes is not None:
+    if captured:
         info.captured_ids = core.on_cluster(_bundle, core, list(captured))
     return info, data
 

@@ -28,12 +28,12 @@ from ftray.base.wire.progress_queries import (
     Turn,
 )
 from ftray.exceptions import ProgressError
+from ftray.features.progress.values import Values, in_parts
 from ftray.gcs.state.tables import JobState
 from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
-from ftray.owner.tasks.progress_values import Values, in_parts
 
 Address = tuple[bytes, str]
 POOL_PAUSES_S = (0.001, 0.01, 0.1, 1.0, 4.0)
@@ -69,7 +69,7 @@ class LocalClient:
         if not context.actor_id:  # A pool's worker cannot die here.
             task_id = context.task_id
             with core.runtime.lock:
-                core.task_manager.on_end[task_id] = lambda failed: _process.local.pop(task_id, None)
+                core.progress_turns.on_end[task_id] = lambda failed: _process.local.pop(task_id, None)
                 self._values = _process.local.setdefault(task_id, {}).setdefault(call, self._values)
 
     def fetch(self) -> Values:

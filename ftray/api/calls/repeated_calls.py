@@ -44,7 +44,7 @@ def warn_if_repeated(core: Core, context: TaskContext, actor_id: bytes, name: st
     """Takes a call without a key. `name` is that of its class and method."""
     runtime = core.runtime
     key = runtime.job_id + name.encode(errors="replace")
-    if runtime.outbox is not None or key in _process.warned or actor_id.startswith(context.prefix):
+    if core.outbox is not None or key in _process.warned or actor_id.startswith(context.prefix):
         return
     runtime.check_entry()
     warning = _Warning(core, key, actor_id, name)

@@ -240,7 +240,7 @@ class Snapshot:
         """What the calls name as their function. In a job with checkpoints, `runner` is exported in place of the
         function, once for each `variant`. Raises SerializationError or ValueError."""
         if variant not in self._infos:
-            watch, outbox, name = self.watch, core.runtime.outbox, self._function.__name__
+            watch, outbox, name = self.watch, core.outbox, self._function.__name__
             sent, self._sent = self._sent, None
             code = runner or self._function
             if watch is None or outbox is not None or (runner is not None and runner.site):

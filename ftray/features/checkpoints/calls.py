@@ -39,6 +39,7 @@ from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import LOADER_NAME
 from ftray.features.checkpoints.tally import NO_KEY, NOT_STORED, REUSED, profile_key
 from ftray.features.checkpoints.verdicts import Verdicts
+from ftray.owner.features import Feature
 from ftray.owner.references.objects import INLINE, PENDING
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Answer, block
@@ -120,7 +121,7 @@ class Call:
     """The hash of the arguments as the first release computed it; set if the function has a `first_key`."""
 
 
-class CheckpointedCalls:
+class CheckpointedCalls(Feature):
     """`store` and `bookkeeper` are the driver's. `first_identities` hashes as the first release did.
     `on_large_result` receives a call before it releases its arguments, its large results, and whether it has run."""
 
@@ -347,6 +348,9 @@ class CheckpointedCalls:
         self._send_profile(call.function)
         return call.function.name, call.key
 
+    def saves_results(self, task: TaskRecord) -> bool:
+        return self.key_of(task) is not None
+
     def _resolve(self, call: Call, record: Record, ran: bool) -> None:
         task_id = call.task.task_id
         count = call.task.num_returns
@@ -393,11 +397,11 @@ class CheckpointedCalls:
                 self.warn(call.function.name, "footprint", footprint.doubt)
         return record
 
-    def on_failed(self, task: TaskRecord) -> None:
+    def on_task_failed(self, task: TaskRecord, error: object) -> None:
         self._footprints.pop(task.task_id, None)
         self._running.pop(task.task_id, None)
 
-    def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool:
+    def holds_back_results(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool:
         """A task has returned: one small value, or what `message` says. True if its results are delivered from here,
         once they are durable."""
         call = self._running.pop(task.task_id, None)

@@ -20,7 +20,7 @@ from ftray.features.checkpoints.deadlines import ANSWER_S
 from ftray.features.checkpoints.directory import Directory, cause_of
 from ftray.features.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError, digest_of
 from ftray.features.checkpoints.pacing import PacedChanges
-from ftray.owner.tasks.progress_values import KEYED
+from ftray.features.progress.values import KEYED
 
 DIGEST_BYTES = 16
 KEYED_HEADER = formats.header(PROGRESS_MAGIC, 2)

@@ -28,10 +28,13 @@ from ftray.features.checkpoints.store import CheckpointStore
 from ftray.features.checkpoints.store_copies import StoreCopies
 from ftray.features.checkpoints.stubs import decode_stub
 from ftray.features.checkpoints.verdicts import Probe, Verdicts
+from ftray.owner.features import Feature
 from ftray.owner.shell.core import Core, get_core
+from ftray.owner.tasks.records import TaskRecord
 
 
-class Checkpoints:
+class Checkpoints(Feature):
+    watches_all = True
     calls: CheckpointedCalls
     """This and the following exist once `job` is set."""
     _identities: Identities
@@ -58,6 +61,7 @@ class Checkpoints:
         self._progress_files: ProgressFiles | None = None
         self.handoff: Handoff | None = None
         self._service: CheckpointService | None = None
+        core.runtime.features.attach(self)
 
     def join(
         self,
@@ -99,7 +103,7 @@ class Checkpoints:
                     self._repairs.keep,
                     self.tracer,
                 )
-                tasks.checkpoints = self.calls
+                runtime.features.attach(self.calls)
                 self.job = job
 
     def verdicts(self, function: str, source: Source, passes_on: bool, probe: Probe) -> Verdicts:
@@ -123,8 +127,13 @@ class Checkpoints:
         else:
             reply(None)
 
-    def on_freed(self, object_id: bytes) -> None:
-        """An owned or borrowed object has left the reference table."""
+    def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None:
+        return None if self.job is None else self.calls.key_of(task)
+
+    def on_object_forgotten(self, object_id: bytes) -> None:
+        self.on_object_freed(object_id)
+
+    def on_object_freed(self, object_id: bytes) -> None:
         if self.job is not None:
             self._identities.forget(object_id)
             self.calls.code_tags.pop(object_id, None)

@@ -125,6 +125,9 @@ class TaskResubmitter(Protocol):
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the current attempt of a generator has yet to reach an item that an earlier attempt yielded."""
 
+    def has_delivered(self, task_id: bytes) -> bool:
+        """Whether an unfinished task with a fixed number of returns has yielded some of them."""
+
     def resubmit(self, task: TaskRecord) -> None:
         """Queues a task. Its arguments are held already, and may be pending."""
 

@@ -33,6 +33,7 @@ from ftray.base.ids import TASK_ID_BYTES, attempt_of, object_id_of, short
 from ftray.base.wire.messages import PARTIAL_MAX
 from ftray.base.wire.store_messages import SLICE_TRIMMED
 from ftray.exceptions import FtrayError, ObjectLostError, TaskCancelledError
+from ftray.owner.features import NO_FEATURE, Feature
 from ftray.owner.lineage import effects as e
 from ftray.owner.lineage.comparison import Digests, pack_digests
 from ftray.owner.lineage.effects import Effect, SearchCopies, TaskResubmitter
@@ -57,7 +58,9 @@ class Missing(NamedTuple):
 
 
 class Reconstruction:
-    def __init__(self, table: ReferenceTable, states: ObjectTable, tasks: TaskResubmitter) -> None:
+    def __init__(
+        self, table: ReferenceTable, states: ObjectTable, tasks: TaskResubmitter, features: Feature = NO_FEATURE
+    ) -> None:
         self._table = table
         self._entries = table.entries
         self._states = states
@@ -82,19 +85,21 @@ class Reconstruction:
         self._to_search: dict[bytes, None] = {}
         self._stays_trimmed: dict[bytes, object] = {}
         """The trimmed containers that could not be made again, with the errors."""
-        self.references = self._references = LineageReferences(self.lineage, table, self._on_revived)
-        self.uses = Uses(self._entries, self.lineage)
-        self.on_pending: Callable[[bytes, bool], None] = lambda object_id, is_withdrawn: None
-        """Called with an object that had a value, and is pending again."""
+        self.references = self._references = LineageReferences(self.lineage, table, self._on_revived, features)
+        self.uses = Uses(self._entries, self.lineage, self._may_track, features)
+        self._features = features
         self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
         self.enabled = True
         self.lineage.bytes_max = lineage_bytes_max
 
-    def watch_lineage(self, on_changed: Callable[[bytes, Sequence[bytes]], None]) -> None:
-        """Registers a callback for each task that enters or leaves the lineage, and the arguments that it held."""
-        self._references.on_changed = on_changed
+    def watch_lineage(self) -> None:
+        """Turns on `Feature.on_lineage_changed`."""
+        self._references.is_watched = True
+
+    def _may_track(self, task: TaskRecord) -> bool:
+        return not (self._tasks.has_delivered(task.task_id) or self._features.saves_results(task))
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
         """Undoes all recovery in progress because the owner exits; its successor restarts it on demand. Returns the
@@ -312,7 +317,7 @@ class Reconstruction:
             self._table.set_contains(object_id, ())
         self._references.trimmed.discard(object_id)
         self._on_revived(object_id)
-        self.on_pending(object_id, True)
+        self._features.on_value_lost(object_id, True)
 
     def fail_if_lost(self, object_id: bytes, error: FtrayError) -> None:
         """A stored item belongs to a stream that was stopped, and so gets no lineage."""
@@ -456,7 +461,7 @@ class Reconstruction:
         self._missing[object_id] = Missing(self._states.mark_lost(object_id, self._entries[object_id]), why)
         self.moved.add(object_id)
         self.stranded.pop(object_id, None)
-        self.on_pending(object_id, False)
+        self._features.on_value_lost(object_id, False)
 
     def resolve(self, object_id: bytes, value: Resolution) -> None:
         entry = self._entries[object_id]

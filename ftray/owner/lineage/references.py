@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.exceptions import FtrayError
+from ftray.owner.features import NO_FEATURE, Feature
 from ftray.owner.lineage.comparison import Digests, pack_digests, unpack_digests
 from ftray.owner.lineage.errors import may_rerun
 from ftray.owner.lineage.kept_arguments import KeptArguments, value_bytes
@@ -104,11 +105,17 @@ class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
     __slots__ = (
-        "_held_for_runs", "_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs",
-        "trimmed",
+        "_held_for_runs", "_lineage", "_on_revived", "_table", "_to_copy", "arguments", "is_watched", "losses",
+        "runs", "trimmed", "_features",
     )  # fmt: skip
 
-    def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
+    def __init__(
+        self,
+        lineage: Lineage,
+        table: ReferenceTable,
+        on_revived: Callable[[bytes], None],
+        features: Feature = NO_FEATURE,
+    ) -> None:
         self._lineage = lineage
         self._table = table
         self._on_revived = on_revived
@@ -119,9 +126,9 @@ class LineageReferences:
         self.losses: dict[bytes, Loss] = {}
         self.trimmed: set[bytes] = set()
         """The containers that may lack slices, and so cannot stand in for their tasks."""
-        self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
-        """The callback for a task that has entered or left the lineage or holds further arguments, and the arguments
-        that are about to be released."""
+        self._features = features
+        self.is_watched = False
+        """Whether a feature needs `on_lineage_changed`."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -155,8 +162,8 @@ class LineageReferences:
             self._table.effects += [ReviewLineage(x) for x in results if x in self._table.watched]
         if self._to_copy or (self.arguments.size_bytes and self._is_over_limit()):
             self._table.effects.append(ReviewLineage())
-        if self.on_changed is not None:
-            self.on_changed(task.task_id, ())
+        if self.is_watched:
+            self._features.on_lineage_changed(task.task_id, ())
         return len(needs)
 
     def _can_reconstruct(self, object_id: bytes) -> bool:
@@ -171,8 +178,8 @@ class LineageReferences:
                 keeps, each.keeps = each.keeps, ()
                 self.arguments.remove(each.task_id, keeps)
             holds, each.task.pinned_ids = each.task.pinned_ids, ()
-            if self.on_changed is not None:
-                self.on_changed(each.task_id, holds)
+            if self.is_watched:
+                self._features.on_lineage_changed(each.task_id, holds)
             self._table.remove_submitted(holds)
 
     def restore(self, tasks: Iterable[LineageEntry]) -> None:
@@ -213,18 +220,13 @@ class LineageReferences:
 
     # --- protected results -------------------------------------------------------------------------------------------
 
-    @property
-    def is_watched(self) -> bool:
-        """Whether a successor may need the lineage."""
-        return self.on_changed is not None
-
     def pin(self, consumer: LineageEntry, object_ids: Sequence[bytes]) -> None:
         new = [x for x in object_ids if x not in consumer.pins] if consumer.pins else object_ids
         self._table.add_submitted(new)
         consumer.task.pinned_ids = (*consumer.task.pinned_ids, *new)
         consumer.pins = (*consumer.pins, *new)
-        if new and self.on_changed is not None:
-            self.on_changed(consumer.task_id, ())
+        if new and self.is_watched:
+            self._features.on_lineage_changed(consumer.task_id, ())
 
     def unpin(self, consumer: LineageEntry) -> None:
         pins, consumer.pins = consumer.pins, ()
@@ -337,8 +339,8 @@ class LineageReferences:
             self._hold(object_ids)
             consumer.task.pinned_ids = (*consumer.task.pinned_ids, *object_ids)
             loss.retained.setdefault(consumer, []).extend(object_ids)
-            if self.on_changed is not None:
-                self.on_changed(consumer.task_id, ())
+            if self.is_watched:
+                self._features.on_lineage_changed(consumer.task_id, ())
 
     def on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back: releases the inputs that were held for its objects."""

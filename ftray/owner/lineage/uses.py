@@ -9,7 +9,7 @@ Rules
 - A task whose results are dropped unread has run for its effects, so its inputs count as seen.
 - The results of a task that is not in the graph count as seen. So forgetting a task is always safe.
 - A successor is told only which tasks are unseen, and finds their readers in the lineage. Any use that it could not
-  find there is reported through `on_recorded_used`, and waits until a successor would know of it.
+  find there is reported through `Feature.on_first_use`, and waits until a successor would know of it.
 - The graph holds no references. It changes no object's lifetime, and a rollback may find that an input is gone.
 
 Rejected: lineage for small results (an unread count would keep the large arguments of all tasks before it).
@@ -24,6 +24,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.base.ids import TASK_ID_BYTES
+from ftray.owner.features import NO_FEATURE, Feature
 from ftray.owner.lineage.references import TASK_BYTES
 from ftray.owner.lineage.table import Lineage, LineageEntry
 from ftray.owner.references.objects import INLINE, PENDING
@@ -95,14 +96,19 @@ class TrackedTask(Struct, eq=False, gc=False):
 
 
 class Uses:
-    def __init__(self, entries: Mapping[bytes, Entry], lineage: Lineage) -> None:
+    def __init__(
+        self,
+        entries: Mapping[bytes, Entry],
+        lineage: Lineage,
+        may_track: Callable[[TaskRecord], bool] = lambda task: True,
+        features: Feature = NO_FEATURE,
+    ) -> None:
         self._entries = entries
         self._lineage = lineage
         self.tasks: dict[bytes, TrackedTask] = {}
-        self.may_track: Callable[[TaskRecord], bool] = lambda task: True
+        self.may_track = may_track
         """Whether all uses of a new task's results will be reported here."""
-        self.on_recorded_used: Callable[[TrackedTask, bytes], None] = lambda tracked, reader_id: None
-        """Reports a use of a task that `is_recorded`. The id is that of its new reader, or empty for any other use."""
+        self._features = features
         self.unheld: dict[bytes, int] = {}
         """The tasks whose results may not be used until some records are held, with the number of these."""
         self.rollbacks = 0
@@ -178,7 +184,7 @@ class Uses:
             if (source := self.tasks.get(object_id[:TASK_ID_BYTES])) is not None:
                 source.is_lent = True
                 if source.is_recorded:
-                    self.on_recorded_used(source, b"")
+                    self._features.on_first_use(source.task.task_id, b"")
                 self._link(task.original or task, {source.task.task_id: source.mask(object_id)})
                 if (reader := self.tasks.get(task.task_id)) is not None:
                     reader.has_borrowed = True
@@ -223,7 +229,7 @@ class Uses:
                 source.readers[task_id] = mask
                 reader.sources.append(source_id)
                 if source.is_recorded:
-                    self.on_recorded_used(source, task_id)
+                    self._features.on_first_use(source.task.task_id, task_id)
         if self._is_unused(reader):
             self._forget(task_id)
 
@@ -304,7 +310,7 @@ class Uses:
                 continue
             tracked.seen |= mask or ALL_RESULTS
             if tracked.is_recorded:
-                self.on_recorded_used(tracked, b"")
+                self._features.on_first_use(tracked.task.task_id, b"")
             while tracked.sources:
                 source_id = tracked.sources.pop()
                 if (source := tasks.get(source_id)) is not None and task_id in source.readers:

@@ -48,6 +48,9 @@ from ftray.owner.shell.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
     from ftray.base.wire.messages import TasksLeft
+    from ftray.features.durable.caller.receipts import Receipts
+    from ftray.features.durable.caller.recorder import CallRecorder
+    from ftray.features.progress.service import ProgressKeeper, ProgressTurns
     from ftray.features.succession.worker.crashed_callers import CrashedCallers
     from ftray.features.succession.worker.escapes import Escapes
     from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
@@ -57,7 +60,6 @@ if TYPE_CHECKING:
     from ftray.owner.shell.submission.garbage import GarbageCollector
     from ftray.owner.shell.submission.lease_requests import LeaseRequests
     from ftray.owner.shell.submission.placement_groups import GroupWatcher
-    from ftray.owner.shell.submission.progress import ProgressKeeper, ProgressTurns
     from ftray.owner.shell.submission.recovery import Recovery
     from ftray.owner.shell.submission.streams import StreamManager
     from ftray.owner.shell.submission.task_manager import TaskManager
@@ -66,6 +68,7 @@ if TYPE_CHECKING:
     from ftray.owner.shell.submission.unfinished_tasks import UnfinishedTasks
     from ftray.owner.shell.submission.worker_failures import WorkerFailures
     from ftray.owner.tasks.policy import OwnerPolicy
+    from ftray.owner.tasks.records import TaskRecord
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.execution_wiring import Execution
 
@@ -75,7 +78,7 @@ T = TypeVar("T")
 class CheckpointHooks(Protocol):
     """The components of `ftray/features/checkpoints`, as the runtime uses them."""
 
-    def on_freed(self, object_id: bytes) -> None: ...
+    def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None: ...
 
     def close(self, is_finished: bool) -> None: ...
 
@@ -101,6 +104,7 @@ class Core:
     failures: WorkerFailures
     unfinished_tasks: UnfinishedTasks
     escapes: Escapes
+    receipts: Receipts
     garbage: GarbageCollector
     trimming: ContainerTrimming
     progress_keeper: ProgressKeeper
@@ -156,8 +160,13 @@ class Core:
         return self.execution.cpu.block(waiter, timeout_s, object_ids)
 
     def _on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
-        if self.runtime.outbox is not None:
-            self.runtime.outbox.on_review(owner, object_ids)
+        if self.outbox is not None:
+            self.outbox.on_review(owner, object_ids)
+
+    @property
+    def outbox(self) -> CallRecorder | None:
+        """The record of its calls, if this process hosts a durable actor."""
+        return self.receipts.outbox
 
     def adopt_config(self, config: Config) -> None:
         """Applies the session's settings, which a driver receives when it registers."""
@@ -198,9 +207,7 @@ class Core:
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
                     self.policy.on_freed(effect.object_id)
-                    self.escapes.on_forgot(effect.object_id)
-                    if self.checkpoints is not None:
-                        self.checkpoints.on_freed(effect.object_id)
+                    self.runtime.features.on_object_forgotten(effect.object_id)
                     if effect.object_id in self.actors.handles:
                         self.actors.on_handle_freed(effect.object_id)
                 elif isinstance(effect, ReviewLineage):
@@ -220,20 +227,18 @@ class Core:
                     self.runtime.reactor.call_later(0, effect.then)
                 elif isinstance(effect, TaskMayReply) and self.execution is not None:
                     self.execution.replies.on_registered(effect.token)
-        if self.runtime.on_effects_run is not None:
-            self.runtime.on_effects_run()
+        if self.runtime.features.watches_all:
+            self.runtime.features.on_effects_run()
 
     def _on_values_freed(self, entries: dict[bytes, Entry]) -> None:
         """Most small values concern no component, which is much cheaper to find out for many at once."""
         objects = self.objects
         ids = entries.keys()
         if (
-            self.runtime.features.watches_all
-            or self.checkpoints is not None
+            self.runtime.features.watch_any(ids)
             or objects.sites
             or objects.irreplaceable
             or self._freed_callbacks
-            or (self.escapes.recorded and not ids.isdisjoint(self.escapes.recorded.keys()))
             or (self.reconstruction.moved and not ids.isdisjoint(self.reconstruction.moved))
             or (self.actors.handles and not ids.isdisjoint(self.actors.handles))
             or (objects.cache.watched and not ids.isdisjoint(objects.cache.watched.keys()))
@@ -250,10 +255,8 @@ class Core:
         self.policy.on_freed(object_id)
         if self.objects.uses.tasks:
             self.objects.uses.on_freed((object_id,))
-        if object_id in self.escapes.recorded:
-            self.escapes.on_freed(object_id)
-        if self.checkpoints is not None:
-            self.checkpoints.on_freed(object_id)
+        if any(self.runtime.features.interests):
+            self.runtime.features.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.recovery.on_freed(object_id, entry.value)
         elif entry.task is not None:
@@ -297,7 +300,7 @@ class Core:
     def _on_process_dead(self, worker_id: bytes, endpoint: str, why: str) -> None:
         dialled = self.peers.close_dead(worker_id, why)
         self.runtime.table.process_died(worker_id)
-        self.progress_keeper.on_process_dead(worker_id)
+        self.runtime.features.on_process_dead(worker_id)
         self.objects.cache.on_process_dead(worker_id)
         self.objects.owner_died(worker_id, endpoint or dialled, why)
 

@@ -12,7 +12,10 @@ from ftray.base.wire import messages
 from ftray.base.wire.fence_messages import LeaseFenced
 from ftray.base.wire.node_messages import LeaseUnreachable, PeerStates
 from ftray.base.wire.reactor import Link
+from ftray.features.durable.caller.calls_to_parked import CallsToParked
 from ftray.features.durable.caller.keeping import Keepers
+from ftray.features.durable.caller.receipts import Receipts
+from ftray.features.progress.service import ProgressKeeper, ProgressTurns
 from ftray.features.succession.worker.escapes import Escapes
 from ftray.features.succession.worker.roll_call import Callers, RollCallAnswers
 from ftray.owner.lineage.reconstruction import Reconstruction
@@ -38,7 +41,6 @@ from ftray.owner.shell.submission.history import OwnerHistory
 from ftray.owner.shell.submission.lease_requests import LeaseRequests
 from ftray.owner.shell.submission.oom_retries import OomRetries
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
-from ftray.owner.shell.submission.progress import ProgressKeeper, ProgressTurns
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.shell.submission.resubmission import Resubmitter
 from ftray.owner.shell.submission.streams import StreamManager
@@ -54,6 +56,7 @@ from ftray.owner.shell.submission.worker_failures import WorkerFailures
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.kept_results import KeptResults
 from ftray.owner.tasks.policy import OwnerPolicy
+from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.retries import Retries
 from ftray.owner.tasks.table import TaskTable
 
@@ -77,6 +80,7 @@ class Submission:
         keepers: Keepers,
         callbacks: Callbacks,
         callers: Callable[[], Callers | None],
+        checkpoint_of: Callable[[TaskRecord], tuple[str, bytes] | None],
         streams_type: type[StreamManager] = StreamManager,
         submitter_type: type[TaskSubmitter] = TaskSubmitter,
         actors_type: type[ActorSubmitter] = ActorSubmitter,
@@ -143,7 +147,7 @@ class Submission:
         objects.kept = KeptResults(runtime.entries, dispatcher.backpressure.stored.by_id)
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
-        self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
+        self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter, runtime.features)
         objects.copies = copies = copies_type(runtime, raylet, logic, objects.send_frees)
         costs = OwnerCosts(runtime, dispatcher)
         history = OwnerHistory(runtime, raylet, costs)
@@ -204,12 +208,14 @@ class Submission:
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
-        self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper)
-        escapes = Escapes(
-            runtime, raylet, functions, objects, logic, resubmitter, actors, keepers, tasks.delivered_digests
+        self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper, checkpoint_of)
+        self.receipts = receipts = Receipts(runtime, actors)
+        self.escapes = escapes = Escapes(
+            runtime, raylet, functions, objects, logic, resubmitter, actors, keepers, receipts, tasks.delivered_digests
         )
-        self.escapes = runtime.escapes = escapes
-        self.trimming = trimming = ContainerTrimming(runtime, raylet, copies, dispatcher.tasks, logic, escapes)
+        for feature in (self.progress_keeper, self.progress_turns, receipts, CallsToParked(runtime, tasks), escapes):
+            runtime.features.attach(feature)
+        self.trimming = trimming = ContainerTrimming(runtime, raylet, copies, dispatcher.tasks, logic)
         tasks.on_container = trimming.containers.add
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
@@ -220,7 +226,6 @@ class Submission:
         objects.recovery = recovery
         objects.reconstruction = logic
         objects.uses = logic.uses
-        logic.uses.may_track = tasks.may_track
         borrowing.tasks_at = submitter.tasks_at
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
         objects.describe = reasons.of_object

@@ -27,6 +27,7 @@ import inspect
 import itertools
 import sys
 from collections.abc import Callable, Container, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from ftray.base import system
@@ -342,11 +343,11 @@ class GeneratorRunner:
         message = run.message
         yielded, data, _ = packed
         refs = yielded.value.refs
-        if refs and runtime.escapes is not None:
+        if refs:
             with runtime.lock:
-                rest = runtime.escapes.carry(refs, link.peer)
+                rest = runtime.features.carry(refs, link.peer)
             if rest:
-                runtime.escapes.wait(rest)
+                runtime.wait_if_held_back(partial(runtime.features.holds_back_references, rest))
         reactor = self._receiver.reactor
         run.window.yielded(yielded.value.size)
         if refs:  # after every step that can fail or be interrupted, or they would leak

@@ -26,6 +26,7 @@ from ftray.base import system
 from ftray.base.ids import INDEX0
 from ftray.base.wire.messages import ExitWorker, TasksReturned, WorkerOwnerOnly, WorkerOwnsState
 from ftray.base.wire.reactor import Link
+from ftray.owner.features import Feature
 from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
@@ -41,6 +42,18 @@ QUIET_MS = 200.0
 TRANSFER_AFTER_MS = 1_000.0
 LINGER_POLL_S = 0.5
 """How often a retiring worker checks whether it is needed, besides on each release."""
+
+
+class _WakeAfterEffects(Feature):
+    """Wakes a lingering worker when objects may have been freed or forgotten."""
+
+    watches_all = True
+
+    def __init__(self, receiver: TaskReceiver) -> None:
+        self._receiver = receiver
+
+    def on_effects_run(self) -> None:
+        self._receiver.wake()
 
 
 class OwnedState:
@@ -150,10 +163,10 @@ class OwnedState:
     def pending_borrowed(self) -> list[bytes]:
         """Owned objects that others hold, directly or inside others, and that are not ready."""
         self._runtime.process_releases()
-        outbox = self._runtime.outbox
+        features = self._runtime.features
         stack: list[bytes] = []
         for borrower, object_ids in self.borrowed.items():
-            stack += [x for x in object_ids if outbox is None or not outbox.restores_for(borrower, x)]
+            stack += [x for x in object_ids if not features.outlives_exit(borrower, x)]
         stack += [x for _, object_ids in self._handoffs.values() for x in object_ids]
         seen = set(stack)
         pending = list[bytes]()
@@ -173,8 +186,7 @@ class OwnedState:
         return self.are_devices_wanted and self._runtime.table.has_unknown_holders
 
     def needs_successor(self) -> bool:
-        escapes = self._runtime.escapes
-        if self.leaves_pins() or (escapes is not None and escapes.rebuilding):
+        if self.leaves_pins() or self._runtime.features.is_rebuilding():
             return True
         creation = self._actors.creation
         if creation.adopted or (creation.last_child_ended is not None and self._gcs.client.has_commands()):
@@ -209,7 +221,7 @@ class OwnedState:
                 busy = bool(deferred_replies) or self._has_work()
                 needed = busy or self.needs_successor()
                 transfer_ms = started_ms + (0.0 if self.are_devices_wanted else TRANSFER_AFTER_MS)
-                transfers = not busy and runtime.successor is None and runtime.reactor.now_ms() >= transfer_ms
+                transfers = not busy and not runtime.is_successor and runtime.reactor.now_ms() >= transfer_ms
                 pins = (entry.pinned and entry.owner is None for entry in runtime.entries.values())
                 if (transfers or not needed) and (self.are_devices_wanted or not any(pins)):
                     return
@@ -218,7 +230,8 @@ class OwnedState:
                     self._raylet.send(keeps)
                 runtime.flush()
             if reported is None:
-                runtime.on_effects_run = self._receiver.wake
+                with runtime.lock:
+                    runtime.features.attach(_WakeAfterEffects(self._receiver))
                 free_memory()
                 if runtime.config.collect_garbage and gc.isenabled():
                     system.collect_garbage()

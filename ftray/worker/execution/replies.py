@@ -58,14 +58,14 @@ class ReplySender:
         would survive this worker. Under the runtime's lock."""
         if self._state.muted:
             return
-        escapes = self._runtime.escapes
+        features = self._runtime.features
         token = (message.task_id, message.attempt)
         for index, inner in refs.items():
             self._runtime.table.hand_off((*token, index), [ref.object_id for ref in inner], receiver.worker_id)
         self._unsent[token] = tuple(refs)
-        if escapes is not None and (rest := escapes.carry([x for inner in refs.values() for x in inner], receiver)):
+        if rest := features.carry([x for inner in refs.values() for x in inner], receiver):
             release = self._holds_of(token).add()
-            if escapes.escape(rest, partial(self._release_late, release)):
+            if not features.holds_back_references(rest, partial(self._release_late, release)):
                 release()
 
     def _holds_of(self, token: Any) -> Holds:

@@ -271,8 +271,8 @@ class Shutdown:
                 self._runtime.reactor.read_rest(self._raylet.link)  # `PrepareExit` was sent before the signal
             self._replies.mute()
             needed = self._owned.needs_successor()
-            if not needed and self._runtime.escapes is not None:
-                self._runtime.escapes.discard()
+            if not needed:
+                self._runtime.features.before_exit()
                 self._runtime.reactor.flush_dirty()
             return self.graceful and needed
 

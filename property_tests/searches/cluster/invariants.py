@@ -37,7 +37,7 @@ def freed_too_early(cluster: ScenarioCluster, may_be_declared_dead: Callable[[Ma
     """
     cores = [(each, core) for each, core in cluster.cores() if not (core.runtime.closed or core.peers.absent)]
     # During its roll call a successor may yet get values from borrowers, or be superseded.
-    owners = {x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.escapes.rebuilding}
+    owners = {x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.escapes.is_rebuilding()}
     for process, core in cores:
         is_orphan = not core.runtime.is_driver and _has_lost_its_node(process)
         if (
@@ -141,7 +141,7 @@ def _check_tasks(core: Core) -> None:
     if not core.runtime.closed:
         dispatcher = core.submitter.dispatcher
         actors = list(core.actors.calls.values())
-        if core.escapes.is_final:
+        if core.runtime.is_leaving:
             actors += [task.actor for task in dispatcher.tasks.by_id.values() if task.actor is not None]
         check_tasks(dispatcher, core.submitter.backups.races, dict.fromkeys(actors))
 

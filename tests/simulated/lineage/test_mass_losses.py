@@ -11,8 +11,8 @@ from chaos.programs import FaultSummary, Program, Shape, judge_progress
 from chaos.programs.records import ProgressEvent
 from chaos.programs.steps import Actor, Call, Open, Pause, Read, Wait, Where
 from ftray.chaos.faults import Fault, FaultKind
+from ftray.features.progress.values import Values
 from ftray.owner.shell.runtime.user_calls import UserCall
-from ftray.owner.tasks.progress_values import Values
 from property_tests.searches.cluster.layout import Layout
 from property_tests.searches.cluster.runner import run_scenario
 from property_tests.searches.cluster.scenario import Choices, Scenario, draw_scenario

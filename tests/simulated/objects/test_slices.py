@@ -347,7 +347,7 @@ def test_a_successor_trims_too(cluster):
         return cut.remote(3)
 
     refs = get(make.remote())
-    wait_until(lambda: any(core.runtime.successor for _, core in cluster.world.cluster.cores()))
+    wait_until(lambda: any(core.runtime.is_successor for _, core in cluster.world.cluster.cores()))
     del refs[1:]
     wait_for_trim(cluster)
     assert get(refs) == [piece(3, 0)]

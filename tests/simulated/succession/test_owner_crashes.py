@@ -333,7 +333,7 @@ def test_a_stopped_driver_of_another_job_does_not_hang_the_reader_of_a_lost_put(
     get(maker.put.remote("the first reply waits for its record"))
     other.freeze()
     (ref,) = get(maker.put.remote("carried"))
-    get_core().runtime.escapes.received.clear()  # as if the reply's receiver had died
+    get_core().escapes.received.clear()  # as if the reply's receiver had died
     process.send_signal(signal.SIGKILL)
     with pytest.raises(OwnerDiedError):
         get(same.remote(ref))

@@ -12,7 +12,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.base import system
-from ftray.owner.shell.submission.progress_space import Segment
+from ftray.features.progress.space import Segment
 
 MIB = 1 << 20
 SMALL_HEAD = {"store_bytes": MIB, "settings": {"spill_bytes_max": 2 * MIB}}

@@ -207,6 +207,9 @@ class World:
     def find(self, task_id):
         return self.tasks.get(task_id)
 
+    def has_delivered(self, task_id):
+        return False
+
     def will_yield(self, task, object_id):
         return False
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from ftray.base.wire.owner_messages import CopyRecords
 from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.log.records import DurableLog
+from ftray.features.progress.saved import Saved
 from ftray.features.succession.logic.node import NodeSuccession
 from ftray.features.succession.logic.records import life_key
 from ftray.features.succession.worker.escapes import Escapes
@@ -24,7 +25,6 @@ from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.owner.lineage.references import LineageReferences
 from ftray.owner.lineage.table import Lineage
 from ftray.owner.references.table import ReferenceTable, TaskMayReply
-from ftray.owner.tasks.progress import Saved
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager

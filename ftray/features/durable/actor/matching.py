@@ -195,8 +195,7 @@ class CallMatcher:
             self._logic.change_key(outgoing, best)
             task.frame = b""  # It has the former key.
             task.args = call.payload
-            if self._runtime.escapes is not None:
-                self._runtime.escapes.on_task_changed(task.task_id)
+            self._runtime.features.on_task_changed(task.task_id)
 
     def close(self) -> None:
         """Decides all open calls, because their methods have ended."""

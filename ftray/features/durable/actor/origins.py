@@ -35,13 +35,13 @@ from ftray.base.serialization.codec import deserialize
 from ftray.base.wire.placement import Where
 from ftray.exceptions import FtrayError
 from ftray.features.durable.actor.replay import DIGEST_BYTES, digest_of
+from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.features.durable.log.outgoing_calls import CALL_BYTES
 from ftray.features.durable.log.records import Source, SourceKind
 from ftray.owner.references.objects import location_of
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.objects.store_client import UnreadableError
-from ftray.owner.shell.runtime.outbox import ActorOptions
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.records import TaskRecord
 

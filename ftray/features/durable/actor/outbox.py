@@ -30,6 +30,8 @@ from ftray.features.durable.actor.references import LogReferences
 from ftray.features.durable.actor.tracked_results import TrackedResults
 from ftray.features.durable.actor.used_results import UsedResults
 from ftray.features.durable.caller.keeping import KeptReferences, keeper_of
+from ftray.features.durable.caller.receipts import Receipts
+from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.features.durable.log.call_states import SKIPPED
 from ftray.features.durable.log.call_table import CallTable
 from ftray.features.durable.log.outgoing_calls import (
@@ -43,11 +45,11 @@ from ftray.features.durable.log.outgoing_calls import (
 )
 from ftray.features.durable.log.records import BegunCall, EarlyCall, OutgoingCall
 from ftray.features.succession.logic.lineage_transfer import pack_task
+from ftray.owner.features import Feature
 from ftray.owner.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.rpc.function_table import FunctionTable
-from ftray.owner.shell.runtime.outbox import ActorOptions
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Answer, Waiter, block
 from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
@@ -88,8 +90,10 @@ class Submitted:
         """How many events must precede the call's end: see `Outbox.on_ended`."""
 
 
-class Outbox:
+class Outbox(Feature):
     """Records the calls that the actor makes, as its `CallRecorder`. `wake` makes the main thread look at `due`."""
+
+    watches_all = True
 
     def __init__(
         self,
@@ -103,6 +107,7 @@ class Outbox:
         submitter: TaskSubmitter,
         actors: ActorSubmitter,
         canceller: TaskCanceller,
+        receipts: Receipts,
         actor_id: bytes,
         class_name: str,
         kept: KeptReferences,
@@ -119,6 +124,7 @@ class Outbox:
         self._submitter = submitter
         self._actors = actors
         self._canceller = canceller
+        self._receipts = receipts
         self.actor_id = actor_id
         self.epoch = self._log.epoch
         self._class_name = class_name
@@ -144,12 +150,18 @@ class Outbox:
 
     def _on_confirmed(self) -> None:
         self.confirmed = True
-        self._actors.open_channels()
+        self._receipts.open_channels()
 
     def keys_for(self, actor_id: bytes) -> Iterable[bytes]:
         return self.logic.keys_for(actor_id)
 
-    def restores_for(self, borrower: bytes, object_id: bytes) -> bool:
+    def logs_calls(self) -> bool:
+        return True
+
+    def saves_results(self, task: TaskRecord) -> bool:
+        return True
+
+    def outlives_exit(self, borrower: bytes, object_id: bytes) -> bool:
         return borrower == keeper_of(self.actor_id) and task_id_of(object_id) in self.logic.unfinished
 
     def forecast(self, keys: Iterable[bytes]) -> list[Forecast]:
@@ -157,7 +169,10 @@ class Outbox:
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
-    def assign_key(self, task: TaskRecord, payload: bytes) -> None:
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
+        """Gives a call to a durable actor its key, and holds it back."""
+        if task.actor.durable is None:
+            return
         task.durable_caller = self.actor_id
         if task.key:  # it is restored
             return
@@ -174,7 +189,7 @@ class Outbox:
         results = self.earlier_results.for_repeated(task, payload)
         return results[0] if len(results) == 1 else results or None
 
-    def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
+    def on_task_added(self, task: TaskRecord, payload: bytes) -> None:
         if task.key:
             self._used.on_durable_call(task)
         else:
@@ -198,6 +213,10 @@ class Outbox:
         call = Outgoing(task.task_id, task.key, actor_id, len(payload), task.num_returns >= 0, item)
         call.function_id = task.function.function_id
         return call
+
+    def on_task_ended(self, task: TaskRecord) -> None:
+        if not task.rerun:
+            self.on_ended(task.task_id)
 
     def on_ended(self, task_id: bytes) -> None:
         """Counts the end of a call. It is also called for each result under a former id, once the borrowers of that
@@ -227,11 +246,11 @@ class Outbox:
     def on_escaped(self, task_id: bytes) -> None:
         self.escaped.on_escaped(task_id)
 
-    def on_cancelled(self, task_id: bytes) -> None:
+    def before_cancel(self, task: TaskRecord) -> None:
         """Marks a call as cancelled in the log, because it may end only after the commit of the method that has
         cancelled it."""
-        if (record := self._log.outgoing.items.get(task_id)) is not None and not record.cancelled:
-            self._log.outgoing.set(task_id, msgspec.structs.replace(record, cancelled=True))
+        if (record := self._log.outgoing.items.get(task.task_id)) is not None and not record.cancelled:
+            self._log.outgoing.set(task.task_id, msgspec.structs.replace(record, cancelled=True))
 
     def before_creating(self, actor_id: bytes, name: str) -> None:
         answer = Answer()
@@ -488,7 +507,7 @@ class Outbox:
         for actor_id, key in keys:
             if key:
                 self.logic.on_finished(actor_id, key)
-                self._actors.acknowledge(actor_id, key)
+                self._receipts.acknowledge(actor_id, key)
                 self._early.on_acknowledged(key)
 
     # --- warnings ----------------------------------------------------------------------------------------------------

@@ -219,7 +219,7 @@ class Restorer:
         self._rename_results(call, results)
         self._end_after(call, results)
         with self._runtime.lock:
-            self._outbox.on_submitted(task, call.item.payload)
+            self._outbox.on_task_added(task, call.item.payload)
             self._outbox.on_escaped(call.task_id)
             self._outbox.on_ended(call.task_id)  # in place of its submission
         return call

@@ -28,6 +28,7 @@ from ftray.features.durable.actor.restoring import Restorer, renaming_loader
 from ftray.features.durable.actor.runner import CallRunner
 from ftray.features.durable.actor.staging import CONTENT_BYTES_MAX, Stager
 from ftray.features.durable.caller.keeping import KeptReferences
+from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.durable.log.call_table import CallTable
 from ftray.features.durable.log.keyed_replies import KEYS_DEFAULT, KeyedReplies
 from ftray.features.durable.log.records import DurableLog, Reply
@@ -57,6 +58,7 @@ class Submitters(NamedTuple):
     actors: ActorSubmitter
     canceller: TaskCanceller
     groups: GroupWatcher
+    receipts: Receipts
 
 
 def start_durable(
@@ -78,7 +80,7 @@ def start_durable(
     error. Raises FtrayError if the state cannot be saved or restored."""
     state = host.state
     name = spec.class_name
-    functions, tasks, actors, canceller, groups = submitters
+    functions, tasks, actors, canceller, groups, receipts = submitters
 
     def on_replaced(reason: str) -> None:
         state.exit_code = 1
@@ -98,7 +100,7 @@ def start_durable(
     callers = Callers(runtime, log, commits, liveness, gcs)
     children = ChildHandles(runtime, gcs, actors.creation, kept, state.actor_id)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name, children)
-    runtime.outbox = outbox = Outbox(
+    receipts.outbox = outbox = Outbox(
         runtime,
         calls,
         commits,
@@ -109,11 +111,13 @@ def start_durable(
         tasks,
         actors,
         canceller,
+        receipts,
         state.actor_id,
         name,
         kept,
         host.wake,
     )
+    runtime.features.attach(outbox)
     large = LargeResults(runtime, objects, raylet, callers)
     keyed = KeyedCalls(runtime, calls, references, name)
     stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large, keyed)

@@ -120,7 +120,7 @@ class UsedResults:
         """Waits for the values of results that were already kept while they were pending."""
         object_ids = [x for task in tasks if task.kept or task.phase is Phase.SETTLED for x in task.result_ids]
         commit = partial(self._commit, tasks, send)
-        if self._runtime.escapes is None or self._runtime.escapes.escape(object_ids, commit):
+        if not self._runtime.features.holds_back_references(object_ids, commit):
             commit()
 
     def _commit(self, tasks: list[TrackedTask], send: Callable[[], None]) -> None:

@@ -82,16 +82,14 @@ class Keepers:
         """Adds and removes a keeper's objects. True if the added objects would survive this process now. Else `on_safe`
         is called when they would."""
         table = self._runtime.table
-        escapes = self._runtime.escapes
+        features = self._runtime.features
         self.adopt(keeper, add)
         for object_id in remove:
             table.borrower_removed(object_id, keeper)
         if keeper not in table.borrowed_by:
             self._unwatch(keeper)
-        if escapes is None:
-            return True
-        escapes.on_keepers_changed(add + remove)
-        return not add or escapes.escape(add, on_safe)
+        features.on_objects_changed(add + remove)
+        return not add or not features.holds_back_references(add, on_safe)
 
     def adopt(self, keeper: bytes, object_ids: Iterable[bytes] = ()) -> None:
         """Adds a keeper's objects, and follows its actor."""

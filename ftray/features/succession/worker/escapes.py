@@ -21,20 +21,19 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
-from math import inf
 from typing import Any
 
-from ftray.base import system
 from ftray.base.ids import INDEX0, PUT_INDEX, TASK_ID_BYTES
 from ftray.base.serialization.errors import error_payload
 from ftray.base.wire.messages import PeerHello, Ref
 from ftray.base.wire.owner_messages import RecordObjects, RecordsHeld
+from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.succession.logic.batches import REVIEW_MS, Batches
 from ftray.features.succession.logic.escape_log import EscapeLog
+from ftray.owner.features import Feature, Resume
 from ftray.owner.lineage.comparison import Digests
 from ftray.owner.lineage.effects import TaskResubmitter
 from ftray.owner.lineage.reconstruction import Reconstruction
-from ftray.owner.lineage.uses import TrackedTask
 from ftray.owner.references.objects import IN_STORE, PENDING
 from ftray.owner.references.table import Entry
 from ftray.owner.shell.objects.access import ObjectAccess
@@ -49,14 +48,13 @@ log = logging.getLogger("ftray.worker")
 
 RECORD_BYTES_MAX = 256 << 20
 """While a process's records exceed this, further objects share its fate."""
-CLOSED_CHECK_S = 0.5
 EXIT_WAIT_S = 2.0
 """How long an exit waits for its last records to be held. After that time, the successor keeps the arguments of the
 tasks in these records until it ends. That costs memory, and changes no result."""
 
 
-class Escapes:
-    """Implements `EscapeRecorder`, and the log's `Owner`. `keepers` are the borrowers that are durable actors."""
+class Escapes(Feature):
+    """Implements the log's `Owner`. `keepers` are the borrowers that are durable actors."""
 
     def __init__(
         self,
@@ -68,6 +66,7 @@ class Escapes:
         tasks: TaskResubmitter,
         actors: ActorSubmitter,
         keepers: Container[bytes],
+        receipts: Receipts,
         delivered_digests: Callable[[bytes], Digests],
     ) -> None:
         self._runtime = runtime
@@ -77,6 +76,7 @@ class Escapes:
         self._copies = objects.copies
         self._irreplaceable = objects.irreplaceable
         self._keepers = keepers
+        self._receipts = receipts
         self._actors = actors.calls
         self._adopted = actors.creation.adopted
         self.unfinished: Callable[[bytes], TaskRecord | None] = tasks.find
@@ -85,36 +85,34 @@ class Escapes:
         self._log = EscapeLog(runtime.table, reconstruction.lineage, self._uses, self)
         self.batches = Batches(self._log, runtime.entries, lambda: reconstruction.enabled)
         self.recorded = self._log.objects
+        self.watched = self.recorded.keys()
         self.received: dict[bytes, bytes] = {}
+        """The values that replies have carried to this process, while it borrows them."""
         self._pending: set[bytes] = set()
         """The objects whose records have no value yet."""
         self.unreleased: Counter[bytes] = Counter()
         """The arguments that wait for records. After an exit, the successor keeps them until it ends."""
-        self.is_final = False
-        """The process is exiting, and its records no longer change."""
         self._warned = self._review_due = False
-        reconstruction.on_pending = self._on_pending
-        self._uses.on_recorded_used = self._on_used
         raylet.router.register(RecordsHeld, self._on_held)
 
-    @property
-    def rebuilding(self) -> bool:
+    def is_rebuilding(self) -> bool:
         return self.batches.rebuilding
 
     @property
     def _active(self) -> bool:
         connected = self._raylet.registered.message is not None and self._raylet.link is not None
-        return connected and not self._runtime.config.owner_fate_sharing and not self.is_final
+        return connected and not self._runtime.config.owner_fate_sharing and not self._runtime.is_leaving
 
     # --- escapes -----------------------------------------------------------------------------------------------------
 
-    def escape(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
+    def holds_back_references(self, object_ids: Iterable[bytes], resume: Resume) -> bool:
+        """Records the owned ones among these objects. False if they would survive a crash now."""
         entries = self._runtime.entries
         owned = [x for x in object_ids if (entry := entries.get(x)) is not None and entry.owner is None]
         if not owned or not self._active or not self._has_room():
-            return True
+            return False
         self._log.add(owned)
-        return self.commit(owned, on_held)
+        return not self.commit(owned, resume)
 
     def carry(self, refs: Iterable[Ref], receiver: PeerHello) -> list[bytes]:
         runtime = self._runtime
@@ -128,7 +126,8 @@ class Escapes:
         return rest
 
     def wait(self, object_ids: Collection[bytes]) -> None:
-        self._block(partial(self.escape, object_ids))
+        """Blocks until the owned ones among these objects would survive a crash. Not under the lock."""
+        self._runtime.wait_if_held_back(partial(self.holds_back_references, object_ids))
 
     def before_call(self, nested: Iterable[Any], deps: Iterable[tuple[int | str, bytes]]) -> None:
         """Like `wait`, for the references that a call passes on. Not under the lock."""
@@ -142,20 +141,25 @@ class Escapes:
                 self.wait(object_ids)
                 return
 
-    def on_borrowed(
-        self, object_ids: Collection[bytes], borrower: bytes, outlives_job: bool, on_held: Callable[[], None]
-    ) -> bool:
+    def holds_back_borrower(self, ids: Collection[bytes], borrower: bytes, outlives_job: bool, resume: Resume) -> bool:
         if self._runtime.is_driver and not outlives_job:
-            return True
-        new = [x for x in object_ids if not self.batches.is_safe_for(x, borrower) and not self.is_handle(x)]
-        return not new or self.escape(new, on_held)
+            return False
+        new = [x for x in ids if not self.batches.is_safe_for(x, borrower) and not self.is_handle(x)]
+        return bool(new) and self.holds_back_references(new, resume)
 
-    def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
+    def holds_back_value(self, object_id: bytes, resume: Resume) -> bool:
         self._record_value(object_id)
         is_held = object_id not in self.batches.unheld and object_id[:TASK_ID_BYTES] not in self._uses.unheld
-        return is_held or self.batches.wait((object_id,), on_held)
+        return not is_held and not self.batches.wait((object_id,), resume)
 
-    def delays_use(self, object_ids: Iterable[bytes]) -> bool:
+    def on_references_received(self, refs: Iterable[Ref]) -> None:
+        """Keeps the values that came with references. Only a successor of their owner reads them."""
+        for ref in refs:
+            if ref.value and ref.object_id in self._runtime.entries:
+                self.received[ref.object_id] = ref.value
+
+    def _delays_use(self, object_ids: Iterable[bytes]) -> bool:
+        """Whether a successor would not yet know of a use of these values, which `Uses` has been told."""
         is_delayed = False
         for object_id in object_ids:
             if object_id in self._pending and not self._runtime.states.is_pending(object_id):
@@ -163,22 +167,27 @@ class Escapes:
             is_delayed = is_delayed or object_id[:TASK_ID_BYTES] in self._uses.unheld
         return is_delayed and self.batches.has_unheld
 
-    def before_use(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
-        return not self.delays_use(object_ids) or self.batches.wait((), on_held)
+    def holds_back_use(self, object_ids: Iterable[bytes], resume: Resume) -> bool:
+        return self._delays_use(object_ids) and not self.batches.wait((), resume)
 
-    def wait_for_use(self, object_ids: Iterable[bytes], timeout_s: float | None) -> bool:
-        return self._block(partial(self.before_use, object_ids), timeout_s)
+    def delays_task(self, task: TaskRecord) -> bool:
+        if not self.recorded:
+            return False
+        if self._delays_use(object_id for _, object_id in task.deps):
+            return True
+        self._uses.on_sent(task)
+        return bool(self._uses.unheld) and self._delays_use(object_id for _, object_id in task.deps)
 
-    def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
-        def record(on_held: Callable[[], None]) -> bool:
+    def before_detached_actor(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
+        def record(resume: Resume) -> bool:
             if not self._active or not self._has_room():
-                return True
+                return False
             self._log.add_actor(actor_id, class_name, holds)
-            return self.commit(holds, on_held)
+            return not self.commit(holds, resume)
 
-        self._block(record)
+        self._runtime.wait_if_held_back(record)
 
-    def release_arguments(self, actor_id: bytes) -> None:
+    def on_arguments_released(self, actor_id: bytes) -> None:
         self._log.remove_actor(actor_id)
         self._review_later()
 
@@ -202,29 +211,14 @@ class Escapes:
         self.batches.on_rebuilt()
         self._review_later()
 
-    def discard(self) -> None:
-        if self.batches.has_sent and not self.is_final:
+    def before_exit(self) -> None:
+        if self.batches.has_sent and not self._runtime.is_leaving:
             self._raylet.send(RecordObjects(0, {}, 0, reset=True))
         self.stop()
 
     def stop(self) -> None:
         """Leaves the records as they are, for a successor to replace."""
-        self.is_final = True
-
-    def _block(self, begin: Callable[[Callable[[], None]], bool], timeout_s: float | None = None) -> bool:
-        """Returns False if the timeout passes first."""
-        runtime = self._runtime
-        answer = Answer()
-        deadline = inf if timeout_s is None else system.monotonic() + timeout_s
-        runtime.check_entry()
-        with runtime.lock:
-            held = begin(partial(answer.give, None))
-            runtime.flush()
-        while not held and not runtime.closed:
-            if (left_s := deadline - system.monotonic()) <= 0:
-                return False
-            held = block(runtime.reactor, answer.waiter, min(left_s, CLOSED_CHECK_S))
-        return True
+        self._runtime.is_leaving = True
 
     def _has_room(self) -> bool:
         limit = min(RECORD_BYTES_MAX, self._runtime.config.frame_bytes_max // 2)
@@ -239,20 +233,21 @@ class Escapes:
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
-    def on_freed(self, object_id: bytes) -> None:
+    def on_object_freed(self, object_id: bytes) -> None:
+        if object_id not in self.recorded:
+            return
         self._log.on_freed(object_id)
         if self._pending:
             self._pending.discard(object_id)
         if not self._review_due:
             self._review_later()
 
-    def on_forgot(self, object_id: bytes) -> None:
+    def on_object_forgotten(self, object_id: bytes) -> None:
         if self.received and object_id not in self._runtime.entries:
             self.received.pop(object_id, None)
-        if object_id in self.recorded:
-            self.on_freed(object_id)
+        self.on_object_freed(object_id)
 
-    def on_keepers_changed(self, object_ids: Iterable[bytes]) -> None:
+    def on_objects_changed(self, object_ids: Iterable[bytes]) -> None:
         for object_id in object_ids:
             self._log.update(object_id)
         self._review_later()
@@ -261,15 +256,17 @@ class Escapes:
         if self._log.on_task_changed(task_id):
             self._review_later(0)
 
-    def on_cancelled(self, task_id: bytes, error: object) -> None:
-        if self._log.on_task_changed(task_id):
-            for object_id in filter(self._pending.__contains__, self._log.results_of(task_id)):
+    def on_task_cancelled(self, task: TaskRecord, error: Exception) -> None:
+        """Records at once that the task's results are to fail, and that it must not run again."""
+        if self.recorded and self._log.on_task_changed(task.task_id):
+            for object_id in filter(self._pending.__contains__, self._log.results_of(task.task_id)):
                 self._log.will_fail(object_id, error)
             self.record_tasks(())
 
-    def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:
-        if self._log.has_task(task_id) and self.batches.has_unheld:
-            self._release_when_held(self._retain(holds))
+    def on_task_ended(self, task: TaskRecord) -> None:
+        """Keeps the task's arguments while a successor would run it."""
+        if task.pinned_ids and self.recorded and self._log.has_task(task.task_id) and self.batches.has_unheld:
+            self._release_when_held(self._retain(task.pinned_ids))
 
     def wait_for_releases(self) -> None:
         """Waits for the records before an exit, so that the successor keeps less. Not under the lock."""
@@ -280,10 +277,10 @@ class Escapes:
         if not held:
             block(runtime.reactor, answer.waiter, EXIT_WAIT_S)
 
-    def _on_task_ended(self, task_id: bytes, holds: Collection[bytes]) -> None:
+    def on_lineage_changed(self, task_id: bytes, released: Collection[bytes]) -> None:
         """A task has entered or left the lineage. A rerun may have given its results new locations and contents."""
         if self._log.on_task_changed(task_id):
-            retained = self._retain(holds) if self._reconstruction.lineage.was_evicted(task_id) else []
+            retained = self._retain(released) if self._reconstruction.lineage.was_evicted(task_id) else []
             self._runtime.reactor.call_later(0, partial(self._update_results, task_id, retained))
 
     def _update_results(self, task_id: bytes, retained: list[bytes]) -> None:
@@ -307,11 +304,11 @@ class Escapes:
             self.unreleased[object_id] -= 1
             if not self.unreleased[object_id]:
                 del self.unreleased[object_id]
-        if not self.is_final:  # else the successor has them
+        if not self._runtime.is_leaving:  # else the successor has them
             self._runtime.table.remove_submitted(retained)
             self._runtime.run_effects()
 
-    def _on_pending(self, object_id: bytes, is_withdrawn: bool) -> None:
+    def on_value_lost(self, object_id: bytes, is_withdrawn: bool) -> None:
         """An object has lost its value. The next one is recorded before another process gets it."""
         if object_id in self.recorded:
             self.on_recorded(object_id, self._runtime.entries[object_id])
@@ -334,17 +331,17 @@ class Escapes:
                 self._delay_uses(tracked.task.task_id)
             self._review_later()
 
-    def _on_used(self, tracked: TrackedTask, reader_id: bytes) -> None:
+    def on_first_use(self, task_id: bytes, reader_id: bytes) -> None:
         if not self._log.has_task(reader_id):
-            tracked.is_recorded = False
-            self._log.unmark(tracked.task.task_id)
+            self._uses.tasks[task_id].is_recorded = False
+            self._log.unmark(task_id)
             self.batches.send(self._log.take(review=False))
             self._send()
-            self._delay_uses(tracked.task.task_id)
+            self._delay_uses(task_id)
 
     def _delay_uses(self, task_id: bytes) -> None:
         """Makes the uses of a task's results wait until the records that have been sent are held."""
-        if not self.is_final and not self.batches.wait((), partial(self._allow_uses, task_id)):
+        if not self._runtime.is_leaving and not self.batches.wait((), partial(self._allow_uses, task_id)):
             self._uses.unheld[task_id] = self._uses.unheld.get(task_id, 0) + 1
 
     def _allow_uses(self, task_id: bytes) -> None:
@@ -378,7 +375,7 @@ class Escapes:
         link = self._raylet.link
         while batches.outgoing:
             message = batches.outgoing.popleft()
-            if link is not None and not self.is_final:
+            if link is not None and not self._runtime.is_leaving:
                 link.send(message)
                 link.flush()
                 if link.out and not message.number:
@@ -429,11 +426,11 @@ class Escapes:
         return tuple(sorted(x for x in entry.borrowers or () if x in self._keepers))
 
     def on_recorded(self, object_id: bytes, entry: Entry) -> None:
-        self._reconstruction.watch_lineage(self._on_task_ended)
+        self._reconstruction.watch_lineage()
         if entry.state is PENDING and object_id not in self._pending:
             self._pending.add(object_id)
             entry.waiters = [*(entry.waiters or ()), self]
-            if self._runtime.outbox is not None:
-                self._runtime.outbox.on_escaped(object_id[:TASK_ID_BYTES])
+            if self._receipts.outbox is not None:
+                self._receipts.outbox.on_escaped(object_id[:TASK_ID_BYTES])
         elif entry.state is IN_STORE and (object_id[16:] == PUT_INDEX or self._is_irreplaceable(object_id)):
             self.batches.need_copy(object_id)

@@ -100,7 +100,7 @@ class OwnershipTransfer:
         self._escapes.wait_for_releases()
         with self._runtime.lock:
             link = self._raylet.link
-            if link is None or self._escapes.rebuilding:  # its records serve the next successor
+            if link is None or self._escapes.is_rebuilding():  # its records serve the next successor
                 return
             self._runtime.process_releases()
             self._send_state(link, callers(), keeps_pins)
@@ -122,7 +122,7 @@ class OwnershipTransfer:
         may_restart = self._actors.creation.may_restart_detached()
         borrowers = sorted(self._runtime.table.borrowers())
         if not (borrowers or may_restart or any(entry.pinned for entry in self._runtime.entries.values())):
-            self._escapes.discard()
+            self._escapes.before_exit()
             return
         self._runtime.reactor.flush_dirty()
         objects = {x: self._final_record(x, entry) for x, entry in self._runtime.entries.items()}
@@ -218,14 +218,15 @@ class OwnershipTransfer:
         runtime = self._runtime
         runtime.generation = message.generation
         self._peers.absent = False
-        self._peers.is_successor = True
+        runtime.is_successor = True
         records = read_records(payload)
         if message.crashed:
             repair(records, runtime.worker_id, message.killed, attempts_skipped(message.generation))
         restore_objects(runtime.table, runtime.states, records)
-        runtime.successor = Successor(
+        successor = Successor(
             runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
         )
+        runtime.features.attach(successor)
         self._recovery.enable()
         own = (x for x, entry in runtime.entries.items() if entry.owner is None and entry.state in (PENDING, IN_STORE))
         self._reconstruction.moved.update(own)  # their copies may be anywhere

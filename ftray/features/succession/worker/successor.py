@@ -14,6 +14,7 @@ from ftray.base.wire.reactor import Link
 from ftray.exceptions import OwnerDiedError
 from ftray.features.succession.logic.rebuilding import REBUILT, Rebuilding
 from ftray.features.succession.worker.escapes import Escapes
+from ftray.owner.features import Feature
 from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.types import ReviewLineage
 from ftray.owner.shell.rpc.peers import Peers
@@ -24,8 +25,8 @@ from ftray.owner.shell.submission.recovery import Recovery
 WHY = "its owner died before its task had finished"
 
 
-class Successor:
-    """Implements `SuccessorHooks`. The reference table must be restored."""
+class Successor(Feature):
+    """The reference table must be restored."""
 
     def __init__(
         self,
@@ -49,14 +50,14 @@ class Successor:
         raylet.router.register(BorrowersKnown, self._on_answers)
         peers.router.register(LenderReport, self._on_report)
 
-    def on_named(self, object_ids: Collection[bytes], waits: bool) -> None:
+    def on_objects_named(self, object_ids: Collection[bytes], is_read: bool) -> None:
         self._logic.on_named(object_ids)
-        if waits:
+        if is_read:
             self._run_unfinished()
 
     def _on_report(self, link: Link, message: LenderReport) -> None:
         self._reports.append((link.peer, message))
-        self._escapes.escape(self._logic.on_values(message.values), lambda: None)
+        self._escapes.holds_back_references(self._logic.on_values(message.values), lambda: None)
         if self._logic.phase is REBUILT:
             self._give_back()
 

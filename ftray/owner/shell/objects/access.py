@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from pickle import loads
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -171,8 +172,6 @@ class ObjectAccess(StoreClient):
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """An object owned here has no references left."""
-        if self.runtime.features.watches_all:
-            self.runtime.features.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.freed_bytes += entry.value.size
         elif self.unread.held:
@@ -413,8 +412,7 @@ class ObjectAccess(StoreClient):
         """
         if self._block_in_task is None:
             return block(self.runtime.reactor, waiter, timeout_s)
-        if self.runtime.outbox is not None:
-            self.runtime.outbox.on_waiting(True)
+        self.runtime.features.on_waiting(True)
         return self._block_in_task(waiter, timeout_s, object_ids)
 
     def remove_waiter(self, object_ids: list[bytes], waiter: Waiter) -> None:
@@ -552,9 +550,9 @@ class ObjectAccess(StoreClient):
             if self.uses.rollbacks != rollbacks:
                 return False
             self.uses.on_seen(object_ids)
-        if self.uses.unheld and self.runtime.escapes is not None:
+        if self.uses.unheld:
             left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
-            if not self.runtime.escapes.wait_for_use(object_ids, left):
+            if not self.runtime.wait_if_held_back(partial(self.runtime.features.holds_back_use, object_ids), left):
                 raise GetTimeoutError(
                     "the objects are ready, but their use was not recorded on another node in time, as a recovery of "
                     "this process needs. Nothing is lost: call get again, or check the nodes with `ftray status`"
@@ -927,8 +925,7 @@ class ObjectAccess(StoreClient):
         """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
         runtime = self.runtime
         runtime.check_entry()
-        if runtime.outbox is not None:
-            runtime.outbox.on_waiting(False)
+        runtime.features.on_waiting(False)
         with runtime.lock:
             runtime.process_releases()
             entry = runtime.entries.get(object_id)

@@ -14,7 +14,7 @@ from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.serialization.errors import error_payload
 from ftray.base.wire import messages as m
 from ftray.base.wire import values as kinds
-from ftray.base.wire.messages import Ref, Value
+from ftray.base.wire.messages import Value
 from ftray.base.wire.peer_messages import ALL_INDEXES
 from ftray.base.wire.reactor import Link
 from ftray.owner.lineage.errors import not_taken_over
@@ -79,14 +79,6 @@ class Borrowing:
             if isinstance(waiter, _Reader):
                 waiter.link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
 
-    def keep_carried(self, refs: Iterable[Ref]) -> None:
-        """Keeps the values that came with references just received. Only a successor of their owner reads them."""
-        escapes = self._runtime.escapes
-        entries = self._table.entries
-        for ref in refs:
-            if ref.value and escapes is not None and ref.object_id in entries:
-                escapes.received[ref.object_id] = ref.value
-
     # --- incoming messages -------------------------------------------------------------------------------------------
 
     def _on_resolved(self, link: Link, message: m.ObjectResolved, payload: bytes) -> None:
@@ -110,16 +102,14 @@ class Borrowing:
 
     def _on_add_borrowers(self, link: Link, message: m.AddBorrowers) -> None:
         borrower = link.peer.worker_id
-        if self._runtime.successor is not None:
-            self._runtime.successor.on_named(message.object_ids, False)
+        self._runtime.features.on_objects_named(message.object_ids, False)
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
         if self._objects.uses.tasks:
             self._objects.uses.on_borrowed(known)
         answer = partial(link.send, m.BorrowersAdded(known, missing))
-        escapes = self._runtime.escapes
         outlives_job = message.detached or link.peer.job_id != self._runtime.job_id
-        if escapes is None or escapes.on_borrowed(known, borrower, outlives_job, answer):
+        if not self._runtime.features.holds_back_borrower(known, borrower, outlives_job, answer):
             answer()
 
     def _on_remove_borrowers(self, link: Link, message: m.RemoveBorrowers) -> None:
@@ -145,8 +135,7 @@ class Borrowing:
             self._table.pin_forever(object_id)
 
     def _on_resolve(self, link: Link, message: m.ResolveObjects) -> None:
-        if self._runtime.successor is not None:
-            self._runtime.successor.on_named(message.object_ids, True)
+        self._runtime.features.on_objects_named(message.object_ids, True)
         for object_id in message.object_ids:
             entry = self._table.entries.get(object_id)
             if entry is None and self._runtime.generation:
@@ -192,8 +181,7 @@ class Borrowing:
         if entry.state is FAILED:
             self._objects.unread.on_read(entry)
         send = partial(link.send, m.ObjectResolved(object_id, value), payload)
-        escapes = self._runtime.escapes
-        if escapes is None or escapes.before_reading(object_id, send):
+        if not self._runtime.features.holds_back_value(object_id, send):
             send()
 
 

@@ -47,7 +47,7 @@ class ErrorReports:
 
     def close(self, job_ends: bool) -> None:
         """Logs the remaining reports, because this process or its job ends."""
-        is_durable = self._runtime.outbox is not None
+        is_durable = self._runtime.features.logs_calls()
 
         def survives(entry: Entry) -> bool:
             """A successor keeps what others hold, and a durable actor's state keeps its references."""

@@ -88,7 +88,6 @@ class Peers:
         """Owner -> objects requested from it and not yet answered."""
         self.absent = False
         """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
-        self.is_successor = False
         self.tasks: Mapping[bytes, TaskRecord] = {}
         """The unfinished tasks that this process owns."""
         self.on_awaited: Callable[[TaskRecord], None] = lambda task: None
@@ -316,7 +315,7 @@ class Peers:
                 former.close("the peer has reconnected")  # the peer resends its unanswered requests
 
     def _on_declared_dead(self, link: Link, message: m.LivenessReply) -> None:
-        if self.is_successor and not link.incoming:
+        if self._runtime.is_successor and not link.incoming:
             # The peer saw the former node die before it learned of this process. It will never release anything.
             self._liveness.on_raylet_report(
                 m.LivenessReply(link.tag.worker_id, ProcessStatus.GONE, "it considers this process dead")

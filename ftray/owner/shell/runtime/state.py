@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Protocol
 
 from ftray.base import system
@@ -18,19 +20,19 @@ from ftray.base.config import Config
 from ftray.base.wire.internal_errors import end_worker, log_error
 from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
-from ftray.owner.features import Features
+from ftray.owner.features import Features, Resume
 from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.current_directory import CurrentDirectory, current_directory
-from ftray.owner.shell.runtime.escapes import EscapeRecorder, SuccessorHooks
+from ftray.owner.shell.runtime.waiting import Answer, block
 
 if TYPE_CHECKING:
     from ftray.base.wire.background import BackgroundLoop
-    from ftray.owner.shell.runtime.outbox import CallRecorder
 
 IDLE_TICK_MS = Backoff(100.0, 800.0)
 """Initial and maximum interval at which an idle process handles released references."""
+CLOSED_CHECK_S = 0.5
 
 
 class RuntimeHooks(Protocol):
@@ -92,11 +94,10 @@ class Runtime:
         self.actor_place = b""
         """The placement group of the actor hosted here."""
         self.features = Features()
-        self.escapes: EscapeRecorder | None = None
-        self.successor: SuccessorHooks | None = None
-        """Set in a process that has replaced an owner."""
-        self.outbox: CallRecorder | None = None
-        """Set in a durable actor."""
+        self.is_successor = False
+        """This process has replaced an owner that has exited or crashed."""
+        self.is_leaving = False
+        """This process exits, and what a successor would know of its objects no longer changes."""
         self.cluster_used = False
         """Set by each call of the API that reads or changes the cluster. A durable actor clears it before a method."""
         self.generation = 0
@@ -105,8 +106,6 @@ class Runtime:
         """This worker hosts a detached actor."""
         self.closed = False
         self.close_reason = ""
-        self.on_effects_run: Callable[[], None] | None = None
-        """Called after effects such as freeing or forgetting objects, which an exiting worker may await."""
         self.ticking = False
         self._idle_ms = IDLE_TICK_MS.first
         self._loop: BackgroundLoop | None = None
@@ -155,6 +154,21 @@ class Runtime:
         self.hooks.send_demands()
         if self.reactor.dirty:
             self.reactor.flush_dirty()
+
+    def wait_if_held_back(self, holds_back: Callable[[Resume], bool], timeout_s: float | None = None) -> bool:
+        """Asks one of the features' `holds_back` questions, and blocks until the feature resumes or the session ends.
+        Returns False if the timeout passes first. Not under the lock."""
+        answer = Answer()
+        deadline = inf if timeout_s is None else system.monotonic() + timeout_s
+        self.check_entry()
+        with self.lock:
+            is_held = holds_back(partial(answer.give, None))
+            self.flush()
+        while is_held and not self.closed:
+            if (left_s := deadline - system.monotonic()) <= 0:
+                return False
+            is_held = not block(self.reactor, answer.waiter, min(left_s, CLOSED_CHECK_S))
+        return True
 
     def tick_soon(self) -> None:
         """Schedules housekeeping every `recall_after_ms` while there is work, under the lock."""

@@ -123,8 +123,8 @@ class ActorCreator:
         self._runtime.check_entry()
         if wait:  # Unlike the wait for the GCS, this one lends a task's CPU, which the arguments may need.
             self._objects.wait_for_arguments(deps)
-        if holds and (register.detached or creation.adopted) and self._runtime.escapes is not None:
-            self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
+        if holds and (register.detached or creation.adopted):
+            self._runtime.features.before_detached_actor(actor_id, creation.class_name, holds)
         answer = Answer()
         with self._runtime.lock:
             self._runtime.process_releases()
@@ -191,7 +191,7 @@ class ActorCreator:
             answer.give(None)
             return
         self._objects.uses.on_seen(object_ids)
-        if self._runtime.escapes is not None and not self._runtime.escapes.before_use(object_ids, register_again):
+        if self._runtime.features.holds_back_use(object_ids, register_again):
             self.waiting[actor_id] = object_ids
             return
         inline: list[bytes] = []
@@ -302,8 +302,8 @@ class ActorCreator:
         self.starting.discard(actor_id)
         self.recipes.pop(actor_id, None)
         holds = self.holds.pop(actor_id, None)
-        if holds is not None and self._runtime.escapes is not None:
-            self._runtime.escapes.release_arguments(actor_id)
+        if holds is not None:
+            self._runtime.features.on_arguments_released(actor_id)
         if holds:
             self._runtime.table.remove_submitted(holds)
             self._runtime.run_effects()

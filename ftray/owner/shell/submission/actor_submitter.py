@@ -35,7 +35,6 @@ from ftray.base.wire.reactor import Link
 from ftray.base.wire.task_messages import AttemptReport
 from ftray.base.wire.task_reports import site_of
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
-from ftray.features.durable.caller.receipts import Receipts
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
@@ -60,7 +59,6 @@ from ftray.owner.shell.submission.actor_errors import (
     ended_on_purpose,
     unregistered_error,
 )
-from ftray.owner.shell.submission.calls_to_parked import CallsToParked
 from ftray.owner.shell.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.owner.shell.submission.cut_off_calls import CutOffCalls
 from ftray.owner.shell.submission.dependencies import DependencyResolver
@@ -129,9 +127,8 @@ class ActorSubmitter:
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes, tasks.costs.review_wait)
         self.unfitted = self._placement_waits.unfitted
         self.unplaced = self._placement_waits.unplaced
-        self._receipts = Receipts(runtime, self.pump)
+        self._features = runtime.features
         self._cut_off = CutOffCalls(runtime, raylet, peers, self.pump)
-        self._parked = CallsToParked(runtime, tasks)
 
     # --- handles -----------------------------------------------------------------------------------------------------
 
@@ -152,21 +149,9 @@ class ActorSubmitter:
         if calls.durable is None:
             calls.durable = []
             if calls.link is not None:
-                self._receipts.open(calls)
+                self._features.on_channel_opened(calls)
             if calls.state == ALIVE:
                 self.creation.on_durable(calls.actor_id)
-
-    def open_channels(self) -> None:
-        """Tells the durable callees of the durable actor in this process which replies it still needs."""
-        for calls in self.calls.values():
-            if calls.durable is not None and calls.link is not None:
-                self._receipts.open(calls)
-
-    def acknowledge(self, actor_id: bytes, key: bytes) -> None:
-        """Lets a durable callee drop the reply to a call of the durable actor in this process."""
-        calls = self.calls.get(actor_id)
-        if calls is not None and calls.durable is not None:
-            self._receipts.add(calls, key, False)
 
     def on_handle_freed(self, object_id: bytes) -> None:
         """Handles the release of an actor's last handle in this process, or for an actor created here anywhere."""
@@ -191,7 +176,7 @@ class ActorSubmitter:
             self._constructor_errors.on_forgotten(calls)
             self._gcs.unwatch_actor(actor_id)
             if calls.link is not None:
-                self._receipts.send(calls)
+                self._features.before_channel_closed(calls)
                 link, calls.link = calls.link, None
                 link.tag = None
                 link.close("no handle is left")
@@ -239,9 +224,6 @@ class ActorSubmitter:
         features = runtime.features
         if features.watches_all:
             features.on_call_submitted(task, payload)
-        outbox = runtime.outbox
-        if outbox is not None and calls.durable is not None:
-            outbox.assign_key(task, payload)
         if not task.deps:
             header = encode(
                 PushActorTask(
@@ -281,17 +263,17 @@ class ActorSubmitter:
             else:
                 runtime.table.add_returns(return_ids(task_id, task.num_returns))
             runtime.table.add_submitted(task.pinned_ids)
-            if outbox is not None:
-                outbox.on_submitted(task, payload)
+            if features.watches_all:
+                features.on_task_added(task, payload)
             if not runtime.ticking:
                 runtime.tick_soon()
             if self._objects.sites is not None:
                 note_site(self._objects.sites, task_id + INDEX0)
-            if calls.state in REFUSING and not self._parked.keeps(calls, task):
+            if calls.state in REFUSING and not self._features.keeps_refused_call(calls, task):
                 if calls.state != PARKED:
                     self._tasks.fail(task, death_error(calls))
                     return
-                self._gcs.actor(calls.actor_id, partial(self._parked.fail_if_confirmed, calls, task))
+                self._gcs.actor(calls.actor_id, partial(self._fail_if_parked, calls, task))
                 runtime.reactor.flush_dirty()
             link = calls.link
             if task.deps:
@@ -315,6 +297,12 @@ class ActorSubmitter:
                 runtime.process_releases()
             if runtime.table.effects or self._objects.resolving:
                 runtime.flush()
+
+    def _fail_if_parked(self, calls: ActorCalls, task: TaskRecord, record: ActorRecord | None) -> None:
+        """`record` was read after the call. The caller may have restarted the actor before this process heard of it."""
+        if (record is None or record.parked) and calls.state == PARKED and calls.take_out(task):
+            self._tasks.fail(task, death_error(calls))
+            self._runtime.flush()
 
     def resubmit(self, task: TaskRecord) -> None:
         """Resubmits a finished call whose results are lost."""
@@ -390,8 +378,8 @@ class ActorSubmitter:
         kind = type(message)
         if kind is TaskYield:
             yielded_by = calls.inflight.get(message.task_id)  # type: ignore[attr-defined]
-            if calls.durable is not None and yielded_by is not None and not yielded_by.key:
-                self._receipts.on_item(calls, message)  # type: ignore[arg-type]
+            if calls.durable is not None and yielded_by is not None:
+                self._features.on_actor_reply(calls, yielded_by, message, len(payload))
             self._tasks.yielded(yielded_by, message, payload, calls.worker_id, calls.endpoint)  # type: ignore[arg-type]
             return
         if kind is AttemptReport:
@@ -399,8 +387,8 @@ class ActorSubmitter:
             return
         task_id: bytes = message.task_id  # type: ignore[attr-defined]
         task = calls.done(task_id)
-        if calls.durable is not None and task is not None and not task.key:
-            self._receipts.on_reply(calls, task, message, len(payload))
+        if calls.durable is not None and task is not None:
+            self._features.on_actor_reply(calls, task, message, len(payload))
         if calls.queue or calls.lanes or calls.cut_off:
             self.pump(calls)
         if task is None:
@@ -467,9 +455,8 @@ class ActorSubmitter:
     def _retry(self, task: TaskRecord) -> None:
         calls: ActorCalls = task.actor
         calls.waiting.pop(task.task_id, None)
-        if calls.durable is not None and not task.awaits_commit:
-            # Else the stored error would answer the retry. A restart during a delay has undone any earlier receipt.
-            self._receipts.add(calls, task.key or task.task_id, True)
+        if calls.durable is not None:
+            self._features.before_call_retry(calls, task)
         calls.requeue(task)
         self.pump(calls)
 
@@ -612,7 +599,7 @@ class ActorSubmitter:
         link.send(self._peers.hello())
         calls.connected(link, again)
         if calls.durable is not None:
-            self._receipts.open(calls)
+            self._features.on_channel_opened(calls)
         self.pump(calls)
         link.flush()
 
@@ -724,7 +711,7 @@ class ActorSubmitter:
         self._fail_unanswered(calls)
         refused: list[TaskRecord] = []
         for task in calls.take_all():
-            (calls.submit if self._parked.keeps(calls, task) else refused.append)(task)
+            (calls.submit if self._features.keeps_refused_call(calls, task) else refused.append)(task)
         for task in refused:
             self._tasks.fail(task, death_error(calls))
         self.creation.release_arguments(calls.actor_id)

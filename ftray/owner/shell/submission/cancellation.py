@@ -107,7 +107,7 @@ class TaskCanceller:
             return
         task = self.find(message.object_id[:TASK_ID_BYTES]) if self._may_be_running(message.object_id, entry) else None
         if task is not None:
-            is_orphaned = self._runtime.successor is not None and task.state is not SENT
+            is_orphaned = self._runtime.is_successor and task.state is not SENT
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, message.force and task.actor is None, message.recursive)
             self._submitter.dispatch()
@@ -156,16 +156,16 @@ class TaskCanceller:
         return self._tasks.table.find(task_id)
 
     def _cancel(self, task: TaskRecord, force: bool, recursive: bool) -> None:
-        if self._runtime.outbox is not None:
-            self._runtime.outbox.on_cancelled(task.task_id)
+        features = self._runtime.features
+        features.before_cancel(task)
         if task.state is RACING:
             self._tasks.backups.keep_one(task, force, recursive)
         if task.state is SENT:
             self._cancel_attempt(task, task.actor, force, recursive)
         else:
             self._cancel_unsent(task, task.actor)
-        if (escapes := self._runtime.escapes) is not None and escapes.recorded:
-            escapes.on_cancelled(task.task_id, self._tasks.cancellation_error(task, has_run=False))
+        if any(features.interests):
+            features.on_task_cancelled(task, self._tasks.cancellation_error(task, has_run=False))
 
     def _cancel_unsent(self, task: TaskRecord, calls: ActorCalls | None) -> None:
         if calls is not None:

@@ -148,8 +148,7 @@ class DependencyResolver:
 
     def _wait_for_records(self, waiter: DependencyWaiter, object_ids: list[bytes]) -> None:
         """Counts the records that delay the use of ready arguments as one pending dependency."""
-        escapes = self._runtime.escapes
-        if escapes is not None and not escapes.before_use(object_ids, partial(waiter.ready, b"", Entry(None, ""))):
+        if self._runtime.features.holds_back_use(object_ids, partial(waiter.ready, b"", Entry(None, ""))):
             waiter.task.deps_left = 1
 
     def _tell_first(self, barrier: DependencyWaiter) -> None:
@@ -176,7 +175,7 @@ class DependencyResolver:
         deps = list(task.deps)
         pieces = set[bytes]()
         containers = dict[bytes, None]()
-        if runtime.outbox is not None or task.original is not None or task.rerun:
+        if task.original is not None or task.rerun or runtime.features.logs_calls():
             return
         for at, (position, object_id) in enumerate(task.deps):
             entry = self.entries[object_id]
@@ -196,8 +195,7 @@ class DependencyResolver:
         task.pinned_ids = (*containers, *(x for x in task.pinned_ids if x not in pieces))
         runtime.table.add_submitted(containers)
         runtime.table.remove_submitted(released)
-        if runtime.escapes is not None:
-            runtime.escapes.on_task_changed(task.task_id)
+        runtime.features.on_task_changed(task.task_id)
 
     def recover_arguments(self, task: TaskRecord) -> None:
         """Starts the recovery of a waiting task's arguments that were on a lost node."""
@@ -211,17 +209,9 @@ class DependencyResolver:
         return any(entries[object_id].state is PENDING for _, object_id in task.deps)
 
     def must_wait(self, task: TaskRecord) -> bool:
-        """Whether a task that is about to be pushed has to `wait` again: for a lost argument, or until this owner's
-        successor would know that the arguments were used."""
-        if self.has_lost_argument(task):
-            return True
-        escapes = self._runtime.escapes
-        if escapes is None or not escapes.recorded:
-            return False
-        if escapes.delays_use(object_id for _, object_id in task.deps):
-            return True
-        self._uses.on_sent(task)
-        return bool(self._uses.unheld) and escapes.delays_use(object_id for _, object_id in task.deps)
+        """Whether a task that is about to be pushed has to `wait` again: for a lost argument, or for a feature."""
+        features = self._runtime.features
+        return self.has_lost_argument(task) or (any(features.interests) and features.delays_task(task))
 
     def frame(self, task: TaskRecord) -> bytes:
         """The push frame of a task whose dependencies are ready. Small values are inlined."""
@@ -231,8 +221,7 @@ class DependencyResolver:
         if task.attempt:
             if not task.rerun:
                 recorder.count(RETRIES)
-            if self._runtime.escapes is not None:
-                self._runtime.escapes.on_task_changed(task.task_id)
+            self._runtime.features.on_task_changed(task.task_id)
         if task.frame:
             return self._frame_of_retry(task)
         if self._uses.tasks:

@@ -128,7 +128,7 @@ class GarbageCollector:
             holds = bool(self._actors.handles or self._groups.in_use or self._streams.records)
         now_ms = runtime.reactor.now_ms()
         delay_ms = min(max(0.0, self._allowed_ms - now_ms), SPACE_DELAY_MAX_MS if message.space else inf)
-        if holds and now_ms + delay_ms + CHECK_MS < self._start_ms and runtime.successor is None and self._is_enabled():
+        if holds and now_ms + delay_ms + CHECK_MS < self._start_ms and not runtime.is_successor and self._is_enabled():
             self._start_ms = now_ms + delay_ms
             runtime.reactor.call_later(delay_ms, self._start)
 

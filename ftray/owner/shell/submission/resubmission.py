@@ -41,6 +41,9 @@ class Resubmitter:
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         return self._tasks.will_yield(task, object_id)
 
+    def has_delivered(self, task_id: bytes) -> bool:
+        return task_id in self._tasks.partial
+
     def resubmit(self, task: TaskRecord) -> None:
         recorder.count(RECONSTRUCTIONS)
         make_senior(task)
@@ -67,7 +70,7 @@ class Resubmitter:
     def abandon(self, task: TaskRecord) -> None:
         if self._tasks.table.find(task.task_id) is not task:
             return
-        self._tasks.forget_attempts(task, failed=True)
+        self._tasks.discard_attempts(task)
         self._tasks.history.on_ended(task, "tasks_cancelled")
         if task.actor is None:
             self._tasks.backups.abandon(task)
@@ -79,7 +82,7 @@ class Resubmitter:
 
     def restart(self, task: TaskRecord, ends_worker: bool) -> None:
         if self._tasks.table.find(task.task_id) is task:
-            self._tasks.forget_attempts(task, failed=True)
+            self._tasks.discard_attempts(task)
             self._tasks.backups.restart(task, force=ends_worker)
             self._submitter.dispatch()
 

@@ -274,7 +274,7 @@ class StreamManager:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
             token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
             self._runtime.table.receive_contained(object_id, inner, token, extend=extend)
-            self._borrowing.keep_carried(message.value.refs)
+            self._runtime.features.on_references_received(message.value.refs)
 
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the current attempt has yet to reach this item, which an earlier attempt yielded."""

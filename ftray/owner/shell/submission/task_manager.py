@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from ftray.base.ids import INDEX0, TASK_ID_BYTES, return_id, return_ids
 from ftray.base.serialization.errors import argument_error
@@ -47,16 +47,6 @@ RECORDED_DIGESTS_MAX = 1024
 """Each of a task's first yielded returns renews its record for a successor. A record has all digests so far."""
 
 
-class CheckpointedTasks(Protocol):
-    """What the task manager tells the checkpoints of a job (`checkpoints/calls.py`)."""
-
-    def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool: ...
-
-    def on_failed(self, task: TaskRecord) -> None: ...
-
-    def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None: ...
-
-
 class TaskManager:
     def __init__(
         self,
@@ -83,7 +73,7 @@ class TaskManager:
         self._kept = objects.kept
         self.log = log
         self.costs = log.costs
-        self.checkpoints: CheckpointedTasks | None = None
+        self._features = runtime.features
         self.table = dispatcher.tasks
         self._policy = policy
         self._backpressure = dispatcher.backpressure
@@ -95,30 +85,23 @@ class TaskManager:
         """Tasks with a failed argument. The first one is being failed."""
         self.oom_kills: dict[bytes, int] = {}
         """How often each unfinished task was killed for lack of memory."""
-        self.on_end: dict[bytes, Callable[[bool], object]] = {}
-        """The callback for the end of each task that has saved progress. Its argument is whether the task failed."""
         self.partial: dict[bytes, tuple[int, int]] = {}
         """Running tasks that have delivered some returns -> the latest attempt, and its latest return."""
         self._delivered: dict[bytes, DeliveredItems] = {}
         """The digests of those returns, if retries are compared."""
-
-    def may_track(self, task: TaskRecord) -> bool:
-        """Implements `Uses.may_track`. Durable state and checkpoints keep values where no rollback reaches them."""
-        if self._runtime.outbox is not None or task.task_id in self.partial:
-            return False
-        return self.checkpoints is None or self.checkpoints.key_of(task) is None
 
     def done(self, task: TaskRecord, payload: Any) -> None:
         """A task has returned one small value, without references: the common case."""
         if task.rerun:
             self.finish(task, TaskReturns(task.task_id, task.work_us, (), (len(payload),)), payload, b"", "")
             return
-        if self.checkpoints is not None and self.checkpoints.holds_back(task, None, payload):
+        is_watched = any(self._features.interests)
+        if is_watched and self._features.holds_back_results(task, None, payload):
             return
         self.table.move(task, ENDED)
         runtime = self._runtime
-        if runtime.features.watches_all:
-            runtime.features.on_task_finished(task, ())
+        if is_watched:
+            self._features.on_task_finished(task, ())
         object_id = task.task_id + INDEX0
         entry = runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
@@ -127,7 +110,7 @@ class TaskManager:
             self._policy.on_returned(task, 0)
         if self._backpressure.is_active:
             self._backpressure.on_ended(task)
-        if task.last_attempt or runtime.outbox is not None or self.on_end:
+        if task.last_attempt or is_watched:
             if task.attempt:
                 self._recovery.on_ended(task)
             self.release(task)
@@ -135,8 +118,6 @@ class TaskManager:
             task.pinned_ids = ()
             if self._kept.stored:
                 self._kept.on_read(holds)
-            if runtime.escapes is not None and runtime.escapes.recorded:
-                runtime.escapes.before_release(task.task_id, holds)
             runtime.table.remove_submitted(holds)
             if runtime.table.effects:
                 runtime.run_effects()
@@ -182,8 +163,8 @@ class TaskManager:
             delivered.rewind(message.index)
         if message.index not in delivered.digests:
             delivered.add(message, 0)
-            if self._runtime.escapes is not None and message.index < RECORDED_DIGESTS_MAX:
-                self._runtime.escapes.on_task_changed(task.task_id)
+            if message.index < RECORDED_DIGESTS_MAX:
+                self._features.on_task_changed(task.task_id)
 
     def delivered_digests(self, task_id: bytes) -> Digests:
         """The digests of the returns that an unfinished task has yielded."""
@@ -290,10 +271,10 @@ class TaskManager:
         self._policy.on_returned(task, sum([value.size for value in stored]))
         if stored:
             self._policy.before_stored(task, stored[0].node_id, message.store_bytes, message.store_used)
-        if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
-            return
-        if self._runtime.features.watches_all:
-            self._runtime.features.on_task_finished(task, message.returns)
+        if self._features.watches_all:
+            if self._features.holds_back_results(task, message, payload):
+                return
+            self._features.on_task_finished(task, message.returns)
         if task.cancelled:
             self.discard_cancelled(task, message, worker_id, endpoint)
             return
@@ -360,7 +341,7 @@ class TaskManager:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
                 self._runtime.table.receive_contained(object_id, inner, token, extend=True)
-                self._borrowing.keep_carried(value.refs)
+                self._runtime.features.on_references_received(value.refs)
             if value.kind == kinds.IN_STORE:
                 self._objects.take_value(object_id, value, b"")
             else:
@@ -387,8 +368,7 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         resolve()
-        if self._runtime.features.watches_all:
-            self._runtime.features.on_task_finished(task, ())
+        self._features.on_task_finished(task, ())
         self._after_end(task, ALL_RETURNS, None)
 
     def fail_for_argument(self, task: TaskRecord, failed: Entry) -> None:
@@ -426,12 +406,7 @@ class TaskManager:
             # The reply for a task that had not started reports no run time.
             was_interrupted = isinstance(error, bytes) and bool(task.last_run and task.last_run[1])
             error = self.cancellation_error(task, has_run=was_interrupted or error is RETURNED)
-        if self.checkpoints is not None:
-            self.checkpoints.on_failed(task)
-        if self._runtime.features.watches_all:
-            self._runtime.features.on_task_failed(task, error)
-        if self.on_end and (on_end := self.on_end.pop(task.task_id, None)) is not None:
-            on_end(True)
+        self._features.on_task_failed(task, error)
         self.log.on_failed(task, error)
         self.history.on_failed(task, error)
         if not task.rerun:
@@ -511,10 +486,10 @@ class TaskManager:
         """Releases what a finished or failed task holds."""
         if self._backpressure.is_active:
             self._backpressure.on_ended(task)
-        if self._runtime.outbox is not None and not task.rerun:
-            self._runtime.outbox.on_ended(task.task_id)
-        if self.on_end or self.oom_kills or self.partial:
-            self.forget_attempts(task, failed=False)
+        if any(self._features.interests):
+            self._features.on_task_ended(task)
+        if self.oom_kills or self.partial:
+            self._forget_attempts(task)
         if task.last_attempt:
             self.history.on_ended(task)
             if task.attempt:
@@ -522,16 +497,16 @@ class TaskManager:
         if task.pinned_ids:
             holds, task.pinned_ids = task.pinned_ids, ()
             self._kept.on_read(holds)
-            if self._runtime.escapes is not None and self._runtime.escapes.recorded:
-                self._runtime.escapes.before_release(task.task_id, holds)
             self._runtime.table.remove_submitted(holds)
         if self._runtime.table.effects:
             self._runtime.run_effects()
 
-    def forget_attempts(self, task: TaskRecord, failed: bool) -> None:
+    def discard_attempts(self, task: TaskRecord) -> None:
+        self._features.on_attempts_discarded(task)
+        self._forget_attempts(task)
+
+    def _forget_attempts(self, task: TaskRecord) -> None:
         """Drops what one attempt leaves for the next."""
-        if (on_end := self.on_end.pop(task.task_id, None)) is not None:
-            on_end(failed)
         self.oom_kills.pop(task.task_id, None)
         self.partial.pop(task.task_id, None)
         self._delivered.pop(task.task_id, None)

@@ -164,8 +164,8 @@ class TaskSubmitter:
                 runtime.table.add_returns(return_ids(task_id, task.num_returns))
             if task.pinned_ids:
                 runtime.table.add_submitted(task.pinned_ids)
-            if runtime.outbox is not None:
-                runtime.outbox.on_submitted(task, payload)
+            if features.watches_all:
+                features.on_task_added(task, payload)
             if not runtime.ticking:
                 runtime.tick_soon()
             if self._objects.sites is not None:
@@ -214,8 +214,7 @@ class TaskSubmitter:
         task.args = payload
         runtime.table.add_returns(return_ids(task.task_id, task.num_returns))
         runtime.table.add_submitted(task.pinned_ids)
-        if runtime.outbox is not None:
-            runtime.outbox.on_submitted(task, payload)
+        runtime.features.on_task_added(task, payload)
         runtime.tick_soon()
         if self._objects.sites is not None:
             note_site(self._objects.sites, task.task_id + INDEX0)

@@ -6,9 +6,7 @@ A node that has trimmed a container reports its new size, which transfers need.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
 from math import inf
-from typing import Protocol
 
 from ftray.base.ids import object_id_of
 from ftray.base.serialization.pointers import is_pointer, slice_in
@@ -25,20 +23,6 @@ REVIEW_MS = 100.0
 REVIEW_MS_PER_CONTAINER = 0.1
 
 
-class Escapes(Protocol):
-    """What trimming needs from the records of owner recovery (`succession/worker/escapes.py`)."""
-
-    is_final: bool
-
-    @property
-    def recorded(self) -> Container[bytes]: ...
-
-    @property
-    def rebuilding(self) -> bool: ...
-
-    def on_keepers_changed(self, object_ids: Iterable[bytes]) -> None: ...
-
-
 class ContainerTrimming:
     def __init__(
         self,
@@ -47,20 +31,18 @@ class ContainerTrimming:
         copies: ObjectCopies,
         tasks: TaskTable,
         reconstruction: Reconstruction,
-        escapes: Escapes,
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._copies = copies
         self._tasks = tasks
         self._reconstruction = reconstruction
-        self._escapes = escapes
         self.containers = Containers(runtime.entries, lambda value: slice_in(value).size)
         self._review_ms = -inf
         self._has_inherited = False
 
     def tick(self) -> None:
-        if self._runtime.successor is not None:
+        if self._runtime.is_successor:
             self._inherit()
         if self.containers.known and (now_ms := self._runtime.reactor.now_ms()) >= self._review_ms:
             self._review_ms = now_ms + REVIEW_MS + REVIEW_MS_PER_CONTAINER * len(self.containers.known)
@@ -75,7 +57,7 @@ class ContainerTrimming:
 
     def _inherit(self) -> None:
         """Finds the containers of this process's predecessor, which may have trimmed any of them."""
-        if self._has_inherited or self._escapes.rebuilding:
+        if self._has_inherited or self._runtime.features.is_rebuilding():
             return
         self._has_inherited = True
         for entry in self._runtime.entries.values():
@@ -84,7 +66,7 @@ class ContainerTrimming:
                 self._reconstruction.references.trimmed.add(entry.contains[0])
 
     def _request(self, needed: Needed) -> None:
-        if not needed or self._escapes.is_final or self._escapes.rebuilding:
+        if not needed or self._runtime.is_leaving or self._runtime.features.is_rebuilding():
             return
         by_node: dict[bytes, Needed] = {}
         for container_id, indexes in needed.items():
@@ -102,5 +84,4 @@ class ContainerTrimming:
             if location and location.node_id == message.to_node and location.value_id(container_id) == value_id:
                 states.relocate(container_id, states.entries[container_id], message.to_node, size)
                 self._copies.verify(container_id)
-                if container_id in self._escapes.recorded:
-                    self._escapes.on_keepers_changed((container_id,))
+                self._runtime.features.on_objects_changed((container_id,))

@@ -10,7 +10,7 @@ from ftray.api.task_progress import _unpack
 from ftray.features.checkpoints.locations import open_storage
 from ftray.features.checkpoints.progress_files import ProgressFiles
 from ftray.features.checkpoints.store import CheckpointStore
-from ftray.owner.tasks.progress_values import NO_KEY, Values
+from ftray.features.progress.values import NO_KEY, Values
 
 SAMPLE = Path(__file__).parent / "checkpoint_samples" / "1-progress"
 

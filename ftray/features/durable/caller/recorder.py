@@ -1,4 +1,4 @@
-"""How the components report the calls and tasks that a durable actor makes.
+"""What the API and other features need of the record of the calls that a durable actor makes.
 
 Role: leaf. `durable/actor/outbox.py` implements it. Methods run under the runtime's lock unless noted.
 """
@@ -29,24 +29,12 @@ class CallRecorder(Protocol):
     confirmed: bool
     """A commit of this incarnation is held. Until then it may have a state that the next one would not find."""
 
-    def assign_key(self, task: TaskRecord, payload: bytes) -> None:
-        """Gives a call to a durable actor its key, and holds it back. Not under the lock."""
-
     def results_of_earlier_run(self, task: TaskRecord, payload: bytes) -> Any:
         """Returns the reference or references that a repeated method gets without submitting this task, or None. Not
         under the lock."""
 
-    def on_submitted(self, task: TaskRecord, payload: bytes) -> None: ...
-
-    def on_ended(self, task_id: bytes) -> None: ...
-
-    def on_cancelled(self, task_id: bytes) -> None: ...
-
     def on_escaped(self, task_id: bytes) -> None:
         """A pending result of this task has been recorded for a successor, which would finish the task."""
-
-    def restores_for(self, borrower: bytes, object_id: bytes) -> bool:
-        """Whether the borrower is the actor itself, and its log has the object's task. No exit waits for that."""
 
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
@@ -58,9 +46,6 @@ class CallRecorder(Protocol):
     def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions, is_private: bool) -> None:
         """A method has created an actor, whose constructor is described like a call. `is_private`: a repeated method
         would create another, and this one would end. Not under the lock."""
-
-    def on_waiting(self, blocks: bool) -> None:
-        """User code waits for a result: a thread if it `blocks`, else a coroutine or a callback. Not under the lock."""
 
     def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
         """An owner has listed the objects that the actor keeps there."""

@@ -30,13 +30,14 @@ from ftray.base.wire.progress_queries import (
     SaveProgress,
     Turn,
 )
+from ftray.features.progress.saved import Ended, Rank, Saved, rank_of
+from ftray.features.progress.space import ProgressSpace, Segment, StoredPart
+from ftray.owner.features import Feature
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.submission.progress_space import ProgressSpace, Segment, StoredPart
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.tasks.progress import Ended, Rank, Saved, rank_of
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import SENT
 
@@ -53,17 +54,42 @@ class ProgressFiles(Protocol):
     def delete(self, checkpoint: Checkpoint, call: str) -> None: ...
 
 
-class ProgressTurns:
-    """Gives an owner's attempts their turns to save progress. Methods run under the runtime's lock."""
+class ProgressTurns(Feature):
+    """Gives an owner's attempts their turns to save progress. Methods run under the runtime's lock.
+    `checkpoint_of(task)` names the task's checkpoint, if it has one."""
 
-    def __init__(self, runtime: Runtime, peers: Peers, tasks: TaskManager, keeper: ProgressKeeper) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        tasks: TaskManager,
+        keeper: ProgressKeeper,
+        checkpoint_of: Callable[[TaskRecord], Checkpoint | None],
+    ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._tasks = tasks
         self._keeper = keeper
+        self._checkpoint_of = checkpoint_of
+        self.on_end: dict[bytes, Callable[[bool], object]] = {}
+        """The callback for the end of each task that has saved progress. Its argument is whether the task failed."""
+        self.watched = self.on_end.keys()
         self.pools: list[Callable[[PoolTurn], Turn | None]] = []
         peers.serve(ProgressTurn, self._on_turn)
         peers.serve(PoolTurn, self._on_pool_turn)
+
+    def on_task_ended(self, task: TaskRecord) -> None:
+        self._end(task, failed=False)
+
+    def on_task_failed(self, task: TaskRecord, error: object) -> None:
+        self._end(task, failed=True)
+
+    def on_attempts_discarded(self, task: TaskRecord) -> None:
+        self._end(task, failed=True)
+
+    def _end(self, task: TaskRecord, failed: bool) -> None:
+        if (on_end := self.on_end.pop(task.task_id, None)) is not None:
+            on_end(failed)
 
     def _on_pool_turn(self, peer: PeerHello, query: PoolTurn, reply: Reply) -> None:
         turns = (pool(query) for pool in self.pools)
@@ -77,8 +103,8 @@ class ProgressTurns:
         if task is None or rank is None:
             reply(b"")
             return
-        checkpoint = tasks.checkpoints.key_of(task) if tasks.checkpoints is not None else None
-        tasks.on_end[task.task_id] = partial(self.forget, task.task_id, query.keeper, checkpoint, rank)
+        checkpoint = self._checkpoint_of(task)
+        self.on_end[task.task_id] = partial(self.forget, task.task_id, query.keeper, checkpoint, rank)
         if query.saves:
             tasks.costs.on_progress_saved(task.task_id, self._runtime.reactor.now_ms())
             if task.losses is not None:
@@ -158,7 +184,7 @@ class _Slot:
         self.lock = system.Lock()
 
 
-class ProgressKeeper:
+class ProgressKeeper(Feature):
     def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectAccess, callbacks: Callbacks) -> None:
         self._runtime = runtime
         self._peers = peers

@@ -16,8 +16,8 @@ from functools import partial
 from zlib import crc32
 
 from ftray.base import system
+from ftray.features.progress.saved import Budget, Limits, Share
 from ftray.owner.shell.objects.store_client import StoreClient
-from ftray.owner.tasks.progress import Budget, Limits, Share
 
 StoredPart = Callable[[], bytes]
 """Reads the part. Raises OSError."""

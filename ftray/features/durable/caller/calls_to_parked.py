@@ -1,6 +1,6 @@
 """Keeps the calls that a durable actor makes to a parked one, until that is restarted.
 
-Role: shell, part of `actor_submitter.py`, under the runtime's lock. Other calls to a parked actor fail as soon as the
+Role: shell, under the runtime's lock. Other calls to a parked actor fail as soon as the
 GCS confirms that. These may be committed with their caller's state, and nobody may ever read their error. So one fails
 only when something waits for its result.
 """
@@ -11,7 +11,7 @@ import logging
 from functools import partial
 
 from ftray.base.ids import return_ids
-from ftray.gcs.state.tables import ActorRecord
+from ftray.owner.features import Feature
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.actor_errors import death_error
 from ftray.owner.shell.submission.task_manager import TaskManager
@@ -23,27 +23,20 @@ log = logging.getLogger("ftray.durable")
 REVIEW_MS = 200.0
 
 
-class CallsToParked:
+class CallsToParked(Feature):
     def __init__(self, runtime: Runtime, tasks: TaskManager) -> None:
         self._runtime = runtime
         self._tasks = tasks
         self._warned: dict[bytes, bool] = {}
         """Whether the warning has been logged, for each parked actor that is being reviewed."""
 
-    def keeps(self, calls: ActorCalls, task: TaskRecord) -> bool:
-        """Whether a call to an actor that refuses calls stays in its queue."""
+    def keeps_refused_call(self, calls: ActorCalls, task: TaskRecord) -> bool:
         if calls.state != PARKED or not task.key or task.rerun or task.cancelled or task.num_returns < 0:
             return False
         if calls.actor_id not in self._warned:
             self._warned[calls.actor_id] = False
             self._runtime.reactor.call_later(REVIEW_MS, partial(self._review, calls))
         return True
-
-    def fail_if_confirmed(self, calls: ActorCalls, task: TaskRecord, record: ActorRecord | None) -> None:
-        """`record` was read after the call. The caller may have restarted the actor before this process heard of it."""
-        if (record is None or record.parked) and calls.state == PARKED and calls.take_out(task):
-            self._tasks.fail(task, death_error(calls))
-            self._runtime.flush()
 
     def _review(self, calls: ActorCalls) -> None:
         for task in [x for x in calls.queued() if self._is_awaited(x)] if calls.state == PARKED else ():
@@ -64,6 +57,5 @@ class CallsToParked:
         self._runtime.reactor.call_later(REVIEW_MS, partial(self._review, calls))
 
     def _is_awaited(self, task: TaskRecord) -> bool:
-        runtime = self._runtime
-        entries = (runtime.entries.get(x) for x in return_ids(task.task_id, task.num_returns))
-        return any(x is not runtime.escapes for entry in entries if entry is not None for x in entry.waiters or ())
+        entries = (self._runtime.entries.get(x) for x in return_ids(task.task_id, task.num_returns))
+        return any(not isinstance(x, Feature) for entry in entries if entry is not None for x in entry.waiters or ())

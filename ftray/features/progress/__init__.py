@@ -1,0 +1,1 @@
+"""Progress that a task saves for its later attempts."""
