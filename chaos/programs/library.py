@@ -32,7 +32,7 @@ from ftray.util.multiprocessing import Pool  #? surveys
 from ftray.util.queue import Empty, Full  #? relays
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
-from ftray.owner.shell.core import get_core  #? drills
+from ftray.features.core import get_core  #? drills
 
 report = Reporter()  # records each run, and returns its attempt number
 """

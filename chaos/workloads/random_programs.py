@@ -24,7 +24,7 @@ from ftray.chaos.faults import FaultKind
 from ftray.chaos.target import DRAIN_S
 from ftray.chaos.trace import clock_ms, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 
 AFTERMATH_MS = 500.0
 """How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""

@@ -51,12 +51,12 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
+from ftray.features.core import Core, core_or_none
 from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterLateActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.owner.references.objects import FAILED, PENDING
-from ftray.owner.shell.core import Core, core_or_none
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task

@@ -20,7 +20,7 @@ from ftray.api.generators import generator_result
 from ftray.base import system
 from ftray.base.ids import INDEX0, ActorID, return_ids, task_id_of
 from ftray.exceptions import UsageValueError
-from ftray.owner.shell.core import Core, get_core, process
+from ftray.features.core import Core, get_core, process
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.tasks.actor_calls import REFUSING, ActorCalls

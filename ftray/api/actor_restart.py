@@ -21,10 +21,10 @@ from ftray.base.wire.messages import ActorCreation
 from ftray.driver.local.core import LocalCore
 from ftray.driver.packaging import environment_of
 from ftray.exceptions import FtrayError, GcsUnavailableError, UsageTypeError, UsageValueError
+from ftray.features.core import Core
 from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
 from ftray.gcs.state.namespaces import CREATIONS, HANDLES
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import check_current
 from ftray.owner.tasks.actor_calls import DEAD

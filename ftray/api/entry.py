@@ -15,8 +15,8 @@ from typing import Any
 
 from ftray.base import system
 from ftray.exceptions import NotInitializedError
-from ftray.owner.shell import core as core_module
-from ftray.owner.shell.core import Core, process
+from ftray.features import core as core_module
+from ftray.features.core import Core, process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime import fork_guard
 

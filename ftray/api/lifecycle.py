@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ftray.api.job_config import JobConfig
     from ftray.api.logging_config import LoggingConfig
     from ftray.driver.trace_files import TraceFiles
-    from ftray.owner.shell.core import Core
+    from ftray.features.core import Core
 
 START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
@@ -365,7 +365,7 @@ def has_lost_session() -> bool:
 
 def _current_core() -> Core | None:
     """This process's core, without the cost of importing the runtime."""
-    core_module = sys.modules.get("ftray.owner.shell.core")
+    core_module = sys.modules.get("ftray.features.core")
     return None if core_module is None else core_module.core_or_none()
 
 
@@ -425,7 +425,7 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, tb: Tracebac
 def auto_init() -> Core:
     """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
     from ftray.exceptions import LocalRayletDiedError
-    from ftray.owner.shell.core import core_or_none, get_core
+    from ftray.features.core import core_or_none, get_core
 
     with _session_lock:
         if core_or_none() is None:
@@ -442,7 +442,7 @@ def current_session() -> Session | None:
     if not is_initialized():
         return None
     from ftray.base.wire.process_endpoints import parse_process_endpoint
-    from ftray.owner.shell.core import get_core
+    from ftray.features.core import get_core
 
     core = get_core()
     socket = parse_process_endpoint(core.runtime.endpoint).socket.partition(":")[2]

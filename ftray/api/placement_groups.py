@@ -26,11 +26,11 @@ from ftray.exceptions import (
     UsageValueError,
     also,
 )
+from ftray.features.core import Core
 from ftray.gcs.state.commands import CreateLateGroup, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.owner.references.objects import PENDING
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.raylet.scheduling.resources import MEMORY, ResourceSet, whole_bytes

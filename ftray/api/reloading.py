@@ -18,7 +18,7 @@ from ftray.base.origins import file_of, is_users_file
 from ftray.driver.local.core import LocalCore
 from ftray.driver.project_sending import send_project_again
 from ftray.exceptions import FtrayError
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.runtime_env import decode, encode, merge
 
 RELOADS_VARIABLE = "FTRAY_RELOADS"

@@ -30,7 +30,7 @@ from ftray.base.ids import GROUP_ID_BYTES, INDEX0, return_ids
 from ftray.base.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions, in_directory
 from ftray.base.wire.user_signals import deferred
 from ftray.exceptions import SerializationError, UsageTypeError, also
-from ftray.owner.shell.core import Core, core_or_none, process
+from ftray.features.core import Core, core_or_none, process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling

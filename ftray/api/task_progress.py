@@ -26,8 +26,8 @@ from ftray.base import system
 from ftray.base.serialization.codec import deserialize, dump_inband, serialize
 from ftray.exceptions import ProgressError, SerializationError
 from ftray.features.checkpoints import class_ids
+from ftray.features.core import Core
 from ftray.features.progress.values import NO_KEY, Values
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.user_calls import current_call
 

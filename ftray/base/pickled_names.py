@@ -35,7 +35,7 @@ PICKLED_AS = {
     "ftray.operations.jobs.client": "ftray.jobs.client",
     "ftray.operations.jobs.details": "ftray.jobs.details",
     "ftray.owner.references.objects": "ftray.ownership.objects",
-    "ftray.owner.shell.core": "ftray.worker.core",
+    "ftray.features.core": "ftray.worker.core",
     "ftray.owner.shell.objects.dynamic_results": "ftray.worker.streams",
     "ftray.owner.shell.objects.refs": "ftray.worker.refs",
     "ftray.owner.shell.rpc.function_table": "ftray.worker.exports",

@@ -17,7 +17,7 @@ from ftray.base import system
 from ftray.base.wire.node_queries import GetMemory, GetNode, ListActorStates
 from ftray.chaos.judging import Usage
 from ftray.exceptions import CHAOS_VARIABLE
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.raylet.session import dir_lock
 
 if TYPE_CHECKING:

@@ -40,18 +40,18 @@ from ftray.exceptions import (
     LocalRayletDiedError,
     TlsError,
 )
-from ftray.owner.shell import core as core_module
-from ftray.owner.shell.core import Core
+from ftray.features import core as core_module
+from ftray.features.cluster_core import ClusterCore
+from ftray.features.core import Core
 from ftray.owner.shell.objects.error_reports import RAY_VARIABLE
 from ftray.owner.shell.rpc import import_paths
 from ftray.owner.shell.runtime import fork_guard, interrupts
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.flushing import flush_before_exit
-from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import block
 from ftray.runtime_env import HOOKS_VARIABLE, PRELOAD_VARIABLE, THREAD_VARIABLES, decode
 from ftray.store.arena import Arena
-from ftray.worker import assembly, log_delivery
+from ftray.worker import log_delivery
 
 LAST_OUTPUT_TIMEOUT_S = 3.0
 """How long `shutdown` waits for remaining worker output. The node spends part of this time waiting for other nodes."""
@@ -91,10 +91,10 @@ def join(
     namespace = namespace or default_namespace
     cwd = _workers_directory(submitted is not None and submitted.has_working_dir)
     paths = import_paths.first()
-    runtime = Runtime(Config(), token, cluster_id, is_driver=True, tls_dir=_tls_dir(info, own_node))
     printer = OutputPrinter() if log_to_driver else None
-    core = assembly.assemble(runtime, session_dir, printer, None if trace is None else trace.write)
-    assembly.begin(core, worker_id, endpoint)
+    trace_sink = None if trace is None else trace.write
+    core = ClusterCore(Config(), token, cluster_id, True, session_dir, _tls_dir(info, own_node), printer, trace_sink)
+    core.begin(worker_id, endpoint)
     core.runtime.raylet_endpoint = info["raylet_endpoint"]
     NAMES.share(session_dir)
 
@@ -131,7 +131,7 @@ def join(
             raise ClusterNotFoundError(f"the session in {session_dir} is ending, or has just ended") from error
         raise
     if (config := core.raylet.registered.payload) is not None:
-        _adopt_config(core, config)
+        core.adopt_config(config)
     core.runtime.node_id = registered.node_id
     core.runtime.job_id = registered.job_id
     core.runtime.namespace = registered.namespace or namespace
@@ -200,15 +200,6 @@ def _await_registration(core: Core, timeout_s: float) -> Registered:
         kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
         raise kind(f"the node refused this driver: {registered.error}")
     return registered
-
-
-def _adopt_config(core: Core, config: Config) -> None:
-    """Replaces the default settings with those of the cluster."""
-    core.runtime.reactor.config = config
-    core.adopt_config(config)
-    core.submitter.adopt_config()
-    if core.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.
-        core.recovery.enable()
 
 
 def set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None, own_node: bool) -> None:

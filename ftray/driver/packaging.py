@@ -31,9 +31,9 @@ from ftray.base.serialization.codec import serialize_function
 from ftray.base.token_variables import given_token, without_token
 from ftray.driver.file_selection import Member, Patterns, Selection, select_files, unreadable_error
 from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
+from ftray.features.core import Core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES, Namespace
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.tasks.records import FunctionInfo
 from ftray.raylet.runtime_envs.packages import (

@@ -16,7 +16,7 @@ from ftray.driver.projects.installed import names_in
 from ftray.runtime_env import PROJECT_VARIABLE, decode, encode, merge
 
 if TYPE_CHECKING:
-    from ftray.owner.shell.core import Core
+    from ftray.features.core import Core
 
 
 class _Sent:

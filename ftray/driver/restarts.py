@@ -15,10 +15,10 @@ from collections.abc import Callable
 import msgspec
 
 from ftray.base import system
+from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut, KillActor, RemoveGroup
 from ftray.gcs.state.namespaces import JOB_RESTARTS, REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code, GroupRecord
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 
 log = logging.getLogger("ftray.worker")

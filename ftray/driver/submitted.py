@@ -28,7 +28,7 @@ from ftray.runtime_env import decode, merge
 from ftray.store.arena import memory_file
 
 if TYPE_CHECKING:
-    from ftray.owner.shell.core import Core
+    from ftray.features.core import Core
 
 log = logging.getLogger("ftray.checkpoints")
 

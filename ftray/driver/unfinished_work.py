@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from ftray.base.wire.messages import TasksLeft
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 
 log = logging.getLogger("ftray.worker")
 

@@ -14,11 +14,11 @@ from typing import Any
 
 from ftray.api.entry import running_core
 from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageTypeError
+from ftray.features.core import core_or_none
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import USER_KEYS
 from ftray.gcs.state.tables import Code
 from ftray.gcs.state.user_keys import KEY_BYTES_MAX, VALUE_BYTES_MAX, key_of
-from ftray.owner.shell.core import core_or_none
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 

@@ -17,8 +17,8 @@ from ftray.base.serialization.pointers import is_pointer, slice_in
 from ftray.base.wire.node_queries import GetObjectCopies, Relay
 from ftray.base.wire.peer_messages import Barrier
 from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
+from ftray.features.core import Core
 from ftray.owner.references.objects import INLINE, PENDING, location_of
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.waiting import Answer, block
 

@@ -219,6 +219,26 @@ class Feature:
     def before_exit(self) -> None:
         """This process exits, and no other needs its objects."""
 
+    # --- the worker around an owner answers these ---------------------------------------------------------------------
+
+    def block_task(self, waiter: Any, timeout_s: float | None, object_ids: Iterable[bytes] | None) -> bool:
+        """Blocks a task until the waiter is done, and lends its CPU. False after the timeout. Not under the lock."""
+        return False
+
+    def upcoming_arguments(self) -> Iterable[bytes]:
+        """The values in this node's store that queued tasks will read."""
+        return ()
+
+    def user_function(self, call: Push) -> str:
+        """The name of the function that a call runs, unless a library has defined it. Not under the lock."""
+        return ""
+
+    def on_reply_allowed(self, token: Any) -> None:
+        """The references that a finished task has kept are registered, so that its reply may leave."""
+
+    def before_cost_report(self) -> None:
+        """The owner is about to report its costs, of which some may belong to the running task's owner."""
+
     # --- a worker runs tasks: these hooks are frequent, and may run under any lock or none ----------------------------
 
     def on_worker_built(self, state: Any) -> None:

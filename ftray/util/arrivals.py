@@ -20,7 +20,7 @@ from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.owner.shell.core import Core
+    from ftray.features.core import Core
 
 _closed: deque[Arrivals] = deque()
 """Closed instances that are still registered on entries."""

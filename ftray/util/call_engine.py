@@ -28,7 +28,7 @@ from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Generic, TypeVar
 
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.arrivals import Arrivals
 

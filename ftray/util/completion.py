@@ -21,8 +21,8 @@ from ftray.api.objects import check_refs, check_timeout
 from ftray.base import system
 from ftray.base.wire.user_signals import deferred, raised_by_handler, uninterrupted
 from ftray.exceptions import GetTimeoutError
+from ftray.features.core import Core
 from ftray.owner.references.objects import IN_STORE
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.interrupts import deliver_signals
 from ftray.util.arrivals import Arrivals

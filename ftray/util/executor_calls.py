@@ -21,7 +21,7 @@ from typing import Any
 from ftray.base import system
 from ftray.base.serialization.by_value import arrivals_of
 from ftray.base.serialization.codec import deserialize
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately

@@ -40,7 +40,7 @@ from ftray.api.remote_function import RemoteFunction
 from ftray.base.serialization.codec import serialize, serialize_function
 from ftray.base.wire.threads import start_thread
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
-from ftray.owner.shell.core import Core, core_or_none
+from ftray.features.core import Core, core_or_none
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.dispatch import ClassQueue

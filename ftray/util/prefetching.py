@@ -14,7 +14,7 @@ from ftray.api.entry import get_core
 from ftray.api.objects import check_refs
 from ftray.base.ids import without_addresses
 from ftray.base.wire.threads import start_thread
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.objects.prefetching import Prefetch
 from ftray.owner.shell.objects.refs import ObjectRef
 

@@ -34,7 +34,7 @@ from ftray.base.portability.platforms import READABLE
 from ftray.base.serialization.codec import deserialize, serialize
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import FtrayError, SerializationError
-from ftray.owner.shell.core import Core, core_or_none
+from ftray.features.core import Core, core_or_none
 from ftray.owner.tasks.actor_calls import ALIVE
 from ftray.util.queue_items import QueueItems
 

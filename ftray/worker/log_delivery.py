@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from functools import partial
 
-from ftray.owner.shell.core import core_or_none
+from ftray.features.core import core_or_none
 
 LOGGERS = ("ftray.worker", "ftray.wire", "ftray.gcs", "ftray.durable", "ftray.checkpoints", "ftray.durable.replication")
 """The loggers that are used under the runtime's lock."""

@@ -1,7 +1,7 @@
 """A worker process, from fork to exit.
 
-Role: shell. The fork server calls `prepare` once, and `worker_main` in each child. That registers with the raylet, then
-runs pushed tasks in the main thread.
+Role: shell. `features/worker_entry.py` builds the worker with its features, and calls `set_up_process`, `begin` and
+`run` in each child of the fork server.
 """
 
 from __future__ import annotations
@@ -23,28 +23,24 @@ from ftray.base.wire.process_endpoints import worker_socket
 from ftray.base.wire.reactor import Handler, Link
 from ftray.base.wire.resolver import NAMES
 from ftray.base.wire.user_signals import raised_by_handler
-from ftray.owner.shell.core import Core, set_core
+from ftray.owner.shell.owner import Owner
 from ftray.owner.shell.rpc import import_paths
 from ftray.owner.shell.runtime import fork_guard
 from ftray.owner.shell.runtime.start import WorkerStart
-from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import block
 from ftray.store.arena import Arena
-from ftray.store.private_maps import libc
-from ftray.store.scoreboard import map_scoreboard
+from ftray.store.scoreboard import Scoreboard, map_scoreboard
 from ftray.worker import log_delivery
 from ftray.worker.actor_host.host import exit_uncleanly
-from ftray.worker.assembly import assemble, begin
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import allow_profiling, install_stack_signal
 from ftray.worker.execution.environment import imitate_worker
 from ftray.worker.execution.printing import OutputCapture, TaskStream, wrap_streams
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.execution_wiring import Execution
+from ftray.worker.wiring import Execution
 
 OOM_SCORE = "500"
 """Added to a worker's kernel OOM score, where 1,000 stands for all memory."""
-_prepared: dict[tuple[object, ...], Core] = {}
 _outputs: list[OutputCapture] = []
 
 
@@ -64,17 +60,6 @@ def _raise_oom_score() -> None:
         file.write(OOM_SCORE)
 
 
-def _assemble(start: WorkerStart) -> Core:
-    runtime = Runtime(start.config, start.token, start.cluster_id, is_driver=False, tls_dir=start.tls_dir)
-    return assemble(runtime, start.session_dir)
-
-
-def prepare(start: WorkerStart) -> None:
-    """Builds the core in the fork server, for all workers that get the same arguments as this one."""
-    _prepared[_arguments(start)] = _assemble(start)
-    libc()  # for the scoreboard
-
-
 def prepare_libraries(assignment: bytes) -> None:
     """In a library server: takes the streams, variables and directory that a worker with this assignment has."""
     _outputs.append(wrap_streams())  # Libraries keep the streams that they find, for their logging handlers.
@@ -82,12 +67,8 @@ def prepare_libraries(assignment: bytes) -> None:
     msgspec.msgpack.Decoder(import_paths.Stamp)  # Otherwise each worker would evaluate its annotations.
 
 
-def _arguments(start: WorkerStart) -> tuple[object, ...]:
-    return start.config, start.token, start.cluster_id, start.tls_dir, start.session_dir
-
-
-def worker_main(start: WorkerStart) -> None:
-    """Runs a worker; never returns."""
+def set_up_process(start: WorkerStart) -> OutputCapture:
+    """Takes over the streams, the log and the signals of a new worker."""
     output = _outputs[0] if _outputs else wrap_streams()
     if system.owns_interpreter:
         _log_to(output.streams[1])
@@ -95,64 +76,51 @@ def worker_main(start: WorkerStart) -> None:
         fork_guard.install()
         debugging.install(f"{start.session_dir}/sockets")
         install_stack_signal()
+    return output
+
+
+def begin(owner: Owner, start: WorkerStart) -> Scoreboard | None:
+    """Gives the owner this worker's identity, and maps the worker's scoreboard."""
     endpoint = worker_socket(start.session_dir, start.worker_id, start.is_successor)
-    core = _prepared.get(_arguments(start)) or _assemble(start)
-    runtime = core.runtime
     # A successor has its predecessor's worker id, under which the GCS would take its commands for stale copies.
     own_id = content_hash(start.worker_id + start.node_id + b"%d" % system.getpid()) if start.is_successor else b""
-    begin(core, start.worker_id, endpoint, own_id)
-    runtime.node_id = start.node_id
-    runtime.raylet_endpoint = start.raylet_endpoint
-    scoreboard = map_scoreboard(start.arena_fd, start.scoreboard_offset) if start.scoreboard_offset else None
-    core.execution = execution = Execution(
-        runtime,
-        core.raylet,
-        core.gcs,
-        core.liveness,
-        core.peers,
-        core.functions,
-        core.objects,
-        core.callbacks,
-        core.submitter,
-        core.actors,
-        core.canceller,
-        core.ownership_transfer,
-        output,
-        core.unfinished_tasks.report_exit,
-        core.keepers,
-        core.receipts,
-        core.groups,
-        core.task_manager.costs,
-        scoreboard,
-    )
+    owner.begin(start.worker_id, endpoint, own_id)
+    owner.runtime.node_id = start.node_id
+    owner.runtime.raylet_endpoint = start.raylet_endpoint
+    return map_scoreboard(start.arena_fd, start.scoreboard_offset) if start.scoreboard_offset else None
+
+
+def run(owner: Owner, execution: Execution, start: WorkerStart) -> None:
+    """Registers with the raylet, and runs pushed tasks until the worker exits. Never returns."""
+    runtime = owner.runtime
+    endpoint = runtime.endpoint
     NAMES.share(start.session_dir)
-    core.objects.attach(Arena(start.arena_fd, start.arena_bytes))
-    core.peers.absent = start.is_successor
+    owner.objects.attach(Arena(start.arena_fd, start.arena_bytes))
+    owner.peers.absent = start.is_successor
 
     def accept(link: Link) -> Handler | None:
         if link.role == ROLE_TASK:
             return None if start.is_successor else execution.receiver.accept(link)
-        return core.peers if link.role == ROLE_PEER else None
+        return owner.peers if link.role == ROLE_PEER else None
 
     if start.is_successor:  # An earlier one that was killed before it registered has left this socket.
         with contextlib.suppress(FileNotFoundError):
             system.unlink(endpoint.removeprefix("unix:"))
     runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept, start.worker_id).accept)
-    set_core(core)
-    import_paths.install(runtime, core.peers)
+    import_paths.install(runtime, owner.peers)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
     try:
-        core.raylet.connect(start.raylet_endpoint, hello)
+        owner.raylet.connect(start.raylet_endpoint, hello)
     except (ConnectionError, FileNotFoundError):  # the node has died since it started this worker
         system.exit_now(1)
     runtime.start_loop(TrioLoop(runtime.reactor))
-    block(runtime.reactor, core.raylet.registered.waiter, None)
-    registered = core.raylet.registered.message
+    block(runtime.reactor, owner.raylet.registered.waiter, None)
+    registered = owner.raylet.registered.message
     if registered is None:
         system.exit_now(1)
     if system.owns_interpreter:
-        allow_profiling(core.raylet.link)
-    core.gcs.set_endpoints(list(registered.gcs_endpoints))
+        allow_profiling(owner.raylet.link)
+    owner.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.is_successor:  # It runs no user code, but owns objects that must survive a drain.
         execution.shutdown.install()
     try:

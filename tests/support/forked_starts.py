@@ -48,7 +48,7 @@ PRELOADED = {
         "ftray.features.succession.node.service",
         "ftray.operations.node.features",
         "ftray.raylet.gcs_host",
-        "ftray.worker.main",
+        "ftray.features.worker_entry",
         "ftray.api.remote_function",
         "ftray.api.actor",
         "ftray.features.durable.actor.startup",

@@ -30,6 +30,6 @@ def __getattr__(libraries):
         importlib.import_module(name)
     os.environ.clear()
     os.environ.update(environ)
-    from ftray.worker.main import worker_main
+    from ftray.features.worker_entry import worker_main
 
     return worker_main

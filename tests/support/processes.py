@@ -286,7 +286,7 @@ def run_driver(
 
 def entries_left() -> dict[str, Any]:
     """References that this process's table still has (those pickled out of band are pinned for good, and left out)."""
-    from ftray.owner.shell.core import get_core
+    from ftray.features.core import get_core
 
     core = get_core()
     gc.collect()
@@ -303,7 +303,7 @@ def entries_left() -> dict[str, Any]:
 def held() -> dict[str, Any]:
     """All that this driver and its node's store hold: empty once a program has dropped everything."""
     from ftray.api.context import ask_raylet
-    from ftray.owner.shell.core import get_core
+    from ftray.features.core import get_core
 
     entries = entries_left()
     core = get_core()
@@ -319,7 +319,7 @@ def held() -> dict[str, Any]:
 
 def pushed(ref: Any) -> tuple[Any, Any] | None:
     """The lease on which the task of a reference is in flight, and the task's record."""
-    from ftray.owner.shell.core import get_core
+    from ftray.features.core import get_core
 
     core = get_core()
     task = core.submitter.table.find(ref.binary()[:16])

@@ -11,10 +11,10 @@ import msgspec
 
 from ftray.base.ids import return_id
 from ftray.base.wire.messages import ActorCreation
+from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut, RegisterActor
 from ftray.gcs.state.namespaces import SOLE_PARENTS
 from ftray.gcs.state.tables import Table
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.waiting import Answer, Callback
 

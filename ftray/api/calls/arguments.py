@@ -25,7 +25,7 @@ from ftray.base import system
 from ftray.base.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
 from ftray.base.serialization.pickler import ValuePickler, noting_pinned
 from ftray.base.wire.user_signals import deferred
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef, check_current
 from ftray.owner.shell.objects.waste_hints import STEP_MIN_S, Argument
 from ftray.owner.shell.runtime.interrupts import deliver_after_pickling

@@ -11,8 +11,8 @@ import logging
 from ftray.base import system
 from ftray.base.wire.placement import SCALE_DOWN, is_driver_node
 from ftray.exceptions import CopiesUnavailableError
+from ftray.features.core import Core
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 
 POLL_S = 0.02

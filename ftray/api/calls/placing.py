@@ -19,7 +19,7 @@ from ftray.api.strategies import (
 from ftray.base.ids import BUNDLE, GROUP_ID_BYTES, group_resource
 from ftray.base.wire.placement import SPILLS, Where, is_driver_node, labels_of
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.gcs_queries import node_rows
 from ftray.owner.shell.runtime.state import current
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ftray.base.wire.messages import IN_STORE, INLINE
+from ftray.features.core import Core
 from ftray.owner.lineage.comparison import are_different, digest_in
 from ftray.owner.references.objects import location_of
-from ftray.owner.shell.core import Core
 
 
 class ProgressArguments:

@@ -28,9 +28,9 @@ from ftray.base.wire.progress_queries import (
     Turn,
 )
 from ftray.exceptions import ProgressError
+from ftray.features.core import Core
 from ftray.features.progress.values import Values, in_parts
 from ftray.gcs.state.tables import JobState
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block

@@ -17,10 +17,10 @@ from typing import Any
 from ftray.base import system
 from ftray.base.ids import PREFIX_BYTES
 from ftray.driver.restarts import Restart, read_restart
+from ftray.features.core import Core
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import REPEATED_CALLS
 from ftray.gcs.state.tables import ActorRecord, Code
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
 

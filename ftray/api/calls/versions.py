@@ -29,7 +29,7 @@ from ftray.base.serialization.codec import attempt, serialize_function
 from ftray.base.serialization.pickler import ValuePickler
 from ftray.base.serialization.reached_code import UNBOUND
 from ftray.exceptions import SerializationError
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.records import FunctionInfo

@@ -34,9 +34,9 @@ from ftray.features.checkpoints.session import checkpoints_of
 from ftray.features.checkpoints.sources import Modules
 from ftray.features.checkpoints.tally import changed
 from ftray.features.checkpoints.watching import ACTOR
+from ftray.features.core import Core, get_core
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
-from ftray.owner.shell.core import Core, get_core
 from ftray.owner.shell.gcs_queries import ask_gcs, node_rows
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.runtime_env import HOOK_URI, RuntimeEnv, decode, merge

@@ -19,9 +19,9 @@ from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.session import checkpoints_of
+from ftray.features.core import Core, get_core
 from ftray.gcs.state.namespaces import ACTOR_RESTORES
 from ftray.gcs.state.tables import ActorState
-from ftray.owner.shell.core import Core, get_core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.tasks.records import TaskRecord
 

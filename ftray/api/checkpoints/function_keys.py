@@ -23,7 +23,7 @@ from ftray.features.checkpoints.fingerprint import (
 )
 from ftray.features.checkpoints.first_keys import FirstFingerprinter
 from ftray.features.checkpoints.tally import NOT_STORED, Profile, profile_record, why_missing
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.runtime_env import decode
 
 PARTS_MAX = 1_000

@@ -60,9 +60,9 @@ from ftray.features.checkpoints.store import CheckpointStore
 from ftray.features.checkpoints.stubs import Stub
 from ftray.features.checkpoints.tally import decode_profile
 from ftray.features.checkpoints.watching import Note
+from ftray.features.core import Core, core_or_none, get_core
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
-from ftray.owner.shell.core import Core, core_or_none, get_core
 from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.context import TaskContext, current_task

@@ -21,7 +21,7 @@ from ftray.features.checkpoints.formats import KEY_BYTES, Record
 from ftray.features.checkpoints.ledger import auxiliary_key
 from ftray.features.checkpoints.session import Checkpoints, checkpoints_of, untimed
 from ftray.features.checkpoints.verdicts import obvious_verdicts
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 
 _NO_LINK = bytes(KEY_BYTES)
 

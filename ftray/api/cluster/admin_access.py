@@ -13,9 +13,9 @@ import msgspec
 from ftray.base.wire.node_calls import NodeReply
 from ftray.base.wire.queries import NodeQuery
 from ftray.driver.local.core import LocalCore
+from ftray.features.core import Core
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, Tables
-from ftray.owner.shell.core import Core
 
 
 def session_connection(core: Core, timeout_s: float = TIMEOUT_S) -> ClusterConnection:

@@ -22,8 +22,8 @@ from ftray.api.display.progress_views import Figures, View, make_view
 from ftray.base import system
 from ftray.base.wire.threads import start_thread
 from ftray.driver.output import OutputPrinter
+from ftray.features.core import Core
 from ftray.owner.references.objects import FAILED, PENDING
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 
 log = logging.getLogger("ftray.progress")

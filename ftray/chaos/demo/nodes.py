@@ -17,10 +17,10 @@ from ftray.chaos.injector import Injection, NoVictimError, busy_node, head_of
 from ftray.chaos.nemeses import kill_node
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
+from ftray.features.core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import DEMO_PROBE
 from ftray.gcs.state.tables import Result
-from ftray.owner.shell.core import get_core
 
 ANSWER_S = 30.0
 """How long to wait for a write's acknowledgement at the end of the job."""

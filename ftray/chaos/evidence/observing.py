@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ftray.features.core import core_or_none
 from ftray.owner.features import HOOKS, TaskObserver, process_features
-from ftray.owner.shell.core import core_or_none
 
 Guard = Callable[[Callable[..., object]], Callable[..., None]]
 """Makes a function report its exceptions as the harness's."""

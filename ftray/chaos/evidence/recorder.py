@@ -24,8 +24,8 @@ from ftray.chaos.evidence.observing import Guard, observe
 from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
+from ftray.features.core import get_core
 from ftray.owner.features import TaskObserver
-from ftray.owner.shell.core import get_core
 from ftray.owner.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push
 

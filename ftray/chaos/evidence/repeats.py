@@ -21,9 +21,8 @@ from ftray.base.serialization.libraries import reduce_by_content
 from ftray.base.wire.messages import ActorCreation, PushTask
 from ftray.chaos.verdicts.repeats import Digests, Repeatable, Returned, StateChange
 from ftray.features.durable.actor.reads import saved_attributes
+from ftray.owner.features import TaskObserver
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.owner.features import TaskObserver
-from ftray.owner.features import TaskObserver
 from ftray.worker.execution.state import Push
 
 WORK_MAX = 50_000

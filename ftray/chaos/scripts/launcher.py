@@ -117,7 +117,7 @@ class _Sleep:
 
 def _pass_to_workers(hooks: HooksByNode) -> None:
     from ftray.api import lifecycle
-    from ftray.owner.shell.core import core_or_none
+    from ftray.features.core import core_or_none
     from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
 
     def extend_job() -> None:

@@ -23,7 +23,7 @@ from ftray.base.serialization.errors import remote_traceback
 from ftray.base.wire.messages import ActorCreation
 from ftray.driver.local.backlog import Backlog, Work
 from ftray.driver.local.calls import Call
-from ftray.driver.local.core import LocalCore, Place
+from ftray.driver.local.core import LocalCore, LocalPart, Place
 from ftray.driver.local.items import LoopProducer, Producer
 from ftray.driver.local.keyed_calls import LocalKeys
 from ftray.driver.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
@@ -187,10 +187,8 @@ def _raise_exit(*args: Any, **kwargs: Any) -> None:
     raise ActorExit
 
 
-class LocalActors(ActorSubmitter):
+class LocalActors(LocalPart, ActorSubmitter):
     """Runs, restarts and kills actors in this process."""
-
-    core: LocalCore
 
     def __init__(self, *collaborators: Any) -> None:
         super().__init__(*collaborators)
@@ -406,10 +404,8 @@ class LocalCreator(ActorCreator):
         return made
 
 
-class LocalCanceller(TaskCanceller):
+class LocalCanceller(LocalPart, TaskCanceller):
     """Cancels suspended calls. All other calls finish before they can be cancelled."""
-
-    core: LocalCore
 
     def find(self, task_id: bytes) -> TaskRecord | None:
         found = self.core.actors.running.get(task_id)

@@ -23,7 +23,7 @@ from ftray.base.ids import HANDLE_INDEX, return_id
 from ftray.base.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.base.serialization.errors import task_error_payload
 from ftray.driver.local.backlog import Backlog
-from ftray.driver.local.core import LocalCore, Place, place
+from ftray.driver.local.core import LocalCore, LocalPart, Place, place
 from ftray.driver.local.items import Producer
 from ftray.driver.local.variables import Variables
 from ftray.exceptions import ActorExit, FtrayError, UsageValueError
@@ -37,10 +37,8 @@ from ftray.worker.execution.generators import iterate, only_value
 Deps = Sequence[tuple[Any, bytes]]
 
 
-class LocalSubmitter(TaskSubmitter):
+class LocalSubmitter(LocalPart, TaskSubmitter):
     """Runs tasks when they are submitted."""
-
-    core: LocalCore
 
     def submit(self, task: TaskRecord, payload: bytes, first_id: bytes = b"") -> None:
         core = self.core

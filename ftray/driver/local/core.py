@@ -10,7 +10,7 @@ import contextvars
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ftray.base.ids import (
     JOB_ID_BYTES,
@@ -23,11 +23,12 @@ from ftray.base.ids import (
 from ftray.base.wire import node_queries as q
 from ftray.driver.local.control import LocalControl
 from ftray.exceptions import FtrayError
+from ftray.features.core import Core
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.owner.references.objects import PENDING
 from ftray.owner.references.table import Entry
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.owner import Parts
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Listeners, Waiter, wait_lock
@@ -80,10 +81,10 @@ class LocalCore(Core):
     canceller: LocalCanceller
     gcs: LocalControl
 
-    def __init__(self, config: Any) -> None:
-        runtime = Runtime(config, b"", os.urandom(16), is_driver=True)
+    def __init__(self, config: Any, parts: Parts) -> None:
+        runtime = Runtime(self, config, b"", os.urandom(16), is_driver=True)
         runtime.begin(os.urandom(WORKER_ID_BYTES), "")
-        super().__init__(runtime, LocalControl(self, runtime), LocalObjects)
+        super().__init__(runtime, LocalControl(self, runtime), parts)
         self.runtime.node_id = os.urandom(NODE_ID_BYTES)
         self.runtime.job_id = os.urandom(JOB_ID_BYTES)
         self.runtime.root_context = TaskContext(driver_prefix(self.runtime.job_id, self.runtime.worker_id), b"")
@@ -163,10 +164,22 @@ class LocalCore(Core):
         return {name: amount - sum(needs.get(name, 0.0) for needs in held) for name, amount in total.items()}
 
 
+class LocalPart:
+    """A component that needs the whole `LocalCore`, because it runs user code."""
+
+    _runtime: Runtime
+
+    @property
+    def core(self) -> LocalCore:
+        return cast(LocalCore, self._runtime.shell)
+
+
 class LocalObjects(ObjectAccess):
     """Local-mode objects. Results are ready when a call returns, except for unfinished coroutines and generators."""
 
-    streams: LocalStreams
+    @property
+    def streams(self) -> LocalStreams:
+        return cast(LocalCore, self.runtime.shell).streams
 
     def wait_ready(self, refs: Sequence[Any], timeout_s: float | None, stops_at_error: bool = True) -> Entry | None:
         self.streams.drive([ref._id for ref in refs])

@@ -17,14 +17,14 @@ from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.serialization.codec import serialize
 from ftray.base.serialization.digests import digest_of_item
 from ftray.base.wire.messages import DYNAMIC, INLINE, TaskYield, Value
-from ftray.owner.shell.submission.streams import StreamManager, StreamRecord
+from ftray.driver.local.core import LocalPart
+from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.streams import DROPPED, FREE
+from ftray.owner.tasks.streams import DROPPED, FREE, StreamRecord
 from ftray.worker.execution.generators import close_quietly
 
 if TYPE_CHECKING:
     from ftray.driver.local.calls import Call
-    from ftray.driver.local.core import LocalCore
     from ftray.driver.local.loops import Loop
 
 W = TypeVar("W")
@@ -148,10 +148,8 @@ class LoopProducer(Producer):
             self._loop.begin(end)
 
 
-class LocalStreams(StreamManager):
+class LocalStreams(LocalPart, StreamManager):
     """Advances local generators when their items are requested."""
-
-    core: LocalCore
 
     def __init__(self, *collaborators: Any) -> None:
         super().__init__(*collaborators)

@@ -17,15 +17,18 @@ from ftray.base.wire.background import PlainLoop
 from ftray.base.wire.text import shown
 from ftray.driver.local.actors import LocalActors, LocalCanceller
 from ftray.driver.local.calls import LocalSubmitter
-from ftray.driver.local.core import LocalCore
+from ftray.driver.local.core import LocalCore, LocalObjects
 from ftray.driver.local.items import LocalStreams
+from ftray.features import core as core_module
 from ftray.gcs.state.commands import AddJob, RegisterNode
-from ftray.owner.shell import core as core_module
+from ftray.owner.shell.owner import Parts
 from ftray.owner.shell.runtime import fork_guard
 from ftray.raylet.session.spec import NodeSpec, resources_of
-from ftray.worker.assembly import add_submission
 
 NO_LIMIT = 1 << 62
+PARTS = Parts(
+    objects=LocalObjects, streams=LocalStreams, submitter=LocalSubmitter, actors=LocalActors, canceller=LocalCanceller
+)
 
 
 def begin(
@@ -36,16 +39,7 @@ def begin(
 ) -> tuple[LocalCore, dict[str, Any]]:
     """Starts a local-mode session; returns its core and the session info. Raises ValueError for an invalid setting, and
     for `runtime_env` the errors of `packaging.pack_environment`."""
-    core = LocalCore(config_from(os.environ, {**(system_config or {}), "inline_bytes_max": NO_LIMIT}))
-    add_submission(
-        core,
-        streams_type=LocalStreams,
-        submitter_type=LocalSubmitter,
-        actors_type=LocalActors,
-        canceller_type=LocalCanceller,
-    )
-    core.streams.core = core.submitter.core = core.actors.core = core.canceller.core = core
-    core.objects.streams = core.streams
+    core = LocalCore(config_from(os.environ, {**(system_config or {}), "inline_bytes_max": NO_LIMIT}), PARTS)
     core.runtime.namespace = namespace or os.urandom(16).hex()
     spec = NodeSpec(**{name: value for name, value in new_node.items() if name != "object_store_memory"})
     entrypoint = shown(" ".join(sys.argv))[:500]

@@ -202,7 +202,7 @@ class CheckpointedCalls(Feature):
         finally:
             with runtime.lock:
                 self._on_record(call, record, holds)
-                if runtime.table.effects:
+                if runtime.effects:
                     runtime.run_effects()
 
     def _name(self, call: Call, identities: list[Identity], numbered: bytes | None = None) -> None:

@@ -44,7 +44,7 @@ from ftray.operations.jobs.requests import resources_of
 from ftray.runtime_env import decode
 
 if TYPE_CHECKING:
-    from ftray.owner.shell.core import Core
+    from ftray.features.core import Core
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ class JobSupervisor:
     """The actor's class. Its name and argument are stored in the GCS, so they must stay as they are."""
 
     def __init__(self, submission: bytes) -> None:
-        from ftray.owner.shell.core import get_core
+        from ftray.features.core import get_core
 
         supervision = _Supervision(get_core(), msgspec.msgpack.decode(submission, type=Submission))
         threading.Thread(target=supervision.main, name="ftray-job", daemon=True).start()

@@ -25,9 +25,8 @@ Rules
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from ftray.base.ids import TASK_ID_BYTES, attempt_of, object_id_of, short
 from ftray.base.wire.messages import PARTIAL_MAX
@@ -36,7 +35,7 @@ from ftray.exceptions import FtrayError, ObjectLostError, TaskCancelledError
 from ftray.owner.features import NO_FEATURE, Feature
 from ftray.owner.lineage import effects as e
 from ftray.owner.lineage.comparison import Digests, pack_digests
-from ftray.owner.lineage.effects import Effect, SearchCopies, TaskResubmitter
+from ftray.owner.lineage.effects import SearchCopies
 from ftray.owner.lineage.errors import no_lineage_error, retry_error
 from ftray.owner.lineage.references import LineageReferences, Rerun
 from ftray.owner.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
@@ -57,15 +56,25 @@ class Missing(NamedTuple):
     why: str
 
 
+class UnfinishedTasks(Protocol):
+    """What recovery asks of the `TaskTable`."""
+
+    def unfinished(self, task_id: bytes) -> TaskRecord | None: ...
+
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool: ...
+
+    def has_delivered(self, task_id: bytes) -> bool: ...
+
+
 class Reconstruction:
     def __init__(
-        self, table: ReferenceTable, states: ObjectTable, tasks: TaskResubmitter, features: Feature = NO_FEATURE
+        self, table: ReferenceTable, states: ObjectTable, tasks: UnfinishedTasks, features: Feature = NO_FEATURE
     ) -> None:
         self._table = table
         self._entries = table.entries
         self._states = states
         self._tasks = tasks
-        self.effects: deque[Effect] = deque()
+        self.effects = table.effects
         self.enabled = False
         """Whether lineage is recorded."""
         self.lineage = Lineage(0)
@@ -88,6 +97,8 @@ class Reconstruction:
         self.references = self._references = LineageReferences(self.lineage, table, self._on_revived, features)
         self.uses = Uses(self._entries, self.lineage, self._may_track, features)
         self._features = features
+        self.watches_reads = False
+        """Whether a dead node has stranded objects, so that the shell must call `on_read`."""
         self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
@@ -369,7 +380,7 @@ class Reconstruction:
     def on_objects_moved(self, value_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
         """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports a value."""
         for value_id in value_ids:
-            task = self._tasks.find(value_id[:TASK_ID_BYTES])
+            task = self._tasks.unfinished(value_id[:TASK_ID_BYTES])
             if task is not None and self._may_be_reported(task, value_id, (from_node, to_node)):
                 self.early_moves.setdefault(task.task_id, []).append((value_id, from_node, to_node))
             else:
@@ -426,6 +437,7 @@ class Reconstruction:
     def on_read(self, object_ids: Iterable[bytes]) -> bool:
         """The owner has read these objects. Those of a dead node came from a local copy, which could be evicted: a
         search makes it the primary. Returns whether there are any."""
+        self.watches_reads = bool(self.stranded)
         lost = [(x, missing) for x in object_ids if (missing := self.stranded.get(x)) is not None]
         lost = [(x, missing) for x, missing in lost if missing.location.node_id not in self.suspects]
         for object_id, missing in lost:
@@ -661,7 +673,7 @@ class Reconstruction:
         """Waits for a lost object without lineage, if its task is a generator that has not ended."""
         if object_id in self._errors_if_lost:
             return self._errors_if_lost[object_id]
-        task = self._tasks.find(object_id[:TASK_ID_BYTES])
+        task = self._tasks.unfinished(object_id[:TASK_ID_BYTES])
         if task is None or task.cancelled:
             return no_lineage_error(object_id, self.lineage if self.enabled else None, node_id, why)
         if task.saved_retries is None and not self._tasks.will_yield(task, object_id):  # a dropped one ends soon

@@ -27,8 +27,8 @@ entry is `LOST` until its last hold is released. `LOST` entries send nothing.
 Counting cannot free a cycle. Values are immutable, so the only cycle is a task that returns a reference to its own
 result (obtained through an actor, say). Such an object stays until its owner exits.
 
-Effects are queued on `effects`, in order. Call `take_effects` before acting on them, because successive messages to one
-owner are merged in the list. Messages to one owner must be sent in order.
+Effects are queued on `effects`, in order. Successive messages to one owner are merged until `on_message_taken`.
+Messages to one owner must be sent in order.
 
 Rejected: registering each reference on arrival (two messages per argument of every task); forwarding chains, where a
 borrower reports its own borrowers to its lender (a death in the middle loses the whole branch, and a release must
@@ -40,6 +40,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 
+from ftray.owner.effects import Effect, Effects
 from ftray.owner.references.audit import audit, rows
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.types import (
@@ -51,7 +52,6 @@ from ftray.owner.references.types import (
     AddBorrower,
     AllRegistered,
     BorrowLost,
-    Effect,
     Entry,
     Forgot,
     Freed,
@@ -84,17 +84,17 @@ class ReferenceTable:
     """
 
     __slots__ = (
-        "_borrowed_from", "_declined", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries",
+        "_borrowed_from", "_declined", "_handoffs_to", "_open_message", "_tasks", "borrowed_by", "effects", "entries",
         "handoffs", "has_unknown_holders", "watched", "worker_id",
     )  # fmt: skip
 
     def __init__(self, worker_id: bytes) -> None:
         self.worker_id = worker_id
         self.entries: dict[bytes, Entry] = {}
-        self.effects: list[Effect] = []
+        self.effects: Effects = deque()
         self.has_unknown_holders = False
         """An owned object is pinned, and not only for the code of this process's own tasks and actors."""
-        self._open_at = 0  # index in `effects` of the newest message to an owner, if that is still there
+        self._open_message: ToOwner | None = None  # the newest message to an owner, while it is in `effects`
         self._tasks: dict[Token, dict[bytes, Entry] | None] = {}  # running tasks, and the borrowed entries they cover
         self.handoffs: dict[Token, tuple[bytes, tuple[bytes, ...]]] = {}  # replies not acknowledged: receiver, objects
         self._handoffs_to: dict[bytes, set[Token]] = {}
@@ -103,10 +103,15 @@ class ReferenceTable:
         self._borrowed_from: dict[bytes, set[bytes]] = {}  # owner -> objects borrowed here
         self.watched: set[bytes] = set()  # objects that the lineage shares with others; see `ReviewLineage`
 
+    def on_message_taken(self) -> None:
+        """The shell has taken a message to an owner from `effects`."""
+        self._open_message = None
+
     def take_effects(self) -> list[Effect]:
-        """The effects queued since the last call, in order; the caller must act on all of them."""
-        effects = self.effects
-        self.effects = []
+        """Empties the queue at once. The caller must act on all its effects, in order."""
+        effects = list(self.effects)
+        self.effects.clear()
+        self.on_message_taken()
         return effects
 
     # Counts of this process
@@ -546,14 +551,12 @@ class ReferenceTable:
         """Queues a message to the owner, merged into the newest one if that has the same kind and owner."""
         owner = entry.owner
         assert owner is not None
-        effects = self.effects
-        if self._open_at < len(effects):
-            newest = effects[self._open_at]
-            if type(newest) is kind and isinstance(newest, ToOwner) and newest.owner == owner:
-                newest.object_ids.append(object_id)
-                return
-        self._open_at = len(effects)
-        effects.append(kind(owner, entry.owner_endpoint, [object_id]))
+        newest = self._open_message
+        if newest is not None and type(newest) is kind and newest.owner == owner:
+            newest.object_ids.append(object_id)
+        else:
+            self._open_message = kind(owner, entry.owner_endpoint, [object_id])
+            self.effects.append(self._open_message)
 
     def _drop_borrower(self, object_id: bytes, borrower: bytes) -> None:
         entry = self.entries[object_id]

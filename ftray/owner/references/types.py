@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from ftray.owner.effects import Effect
 from ftray.owner.references.objects import PENDING, ObjectState
 
 Token: TypeAlias = Hashable
@@ -60,7 +61,7 @@ class Entry(msgspec.Struct, gc=False, eq=False):
     task: Any = None
 
 
-class ToOwner(msgspec.Struct, frozen=True):
+class ToOwner(Effect, frozen=True):
     """A message about objects to the owner of all of them."""
 
     owner: bytes
@@ -80,61 +81,58 @@ class PinAtOwner(ToOwner, frozen=True):
     """Tell `owner` to `pin_forever` the objects, which were serialized out of band here. There is no answer."""
 
 
-class Freed(msgspec.Struct, frozen=True):
+class Freed(Effect, frozen=True):
     """An object owned here has no references left: delete its value everywhere."""
 
     object_id: bytes
     entry: Entry
 
 
-class FreedValues(msgspec.Struct, frozen=True):
+class FreedValues(Effect, frozen=True):
     """`Freed` for several small values that contain no references."""
 
     entries: dict[bytes, Entry]
 
 
-class Forgot(msgspec.Struct, frozen=True):
+class Forgot(Effect, frozen=True):
     """A borrowed object is no longer held in this process: drop its cached data."""
 
     object_id: bytes
     entry: Entry
 
 
-class BorrowLost(msgspec.Struct, frozen=True):
+class BorrowLost(Effect, frozen=True):
     """The owner of a borrowed object that is still held here does not have it any more."""
 
     object_id: bytes
     entry: Entry
 
 
-class AckReturns(msgspec.Struct, frozen=True):
+class AckReturns(Effect, frozen=True):
     """Tell the sender of the reply `token` that this process has taken over the references in it."""
 
     token: Token
 
 
-class TaskMayReply(msgspec.Struct, frozen=True):
+class TaskMayReply(Effect, frozen=True):
     """The reply of the task `token`, for which `end_task` returned False, may be sent now."""
 
     token: Token
 
 
-class AllRegistered(msgspec.Struct, frozen=True):
+class AllRegistered(Effect, frozen=True):
     """The registrations that were given to `await_registration` are answered."""
 
     then: Callable[[], None]
 
 
-class ReviewLineage(msgspec.Struct, frozen=True):
+class ReviewLineage(Effect, frozen=True):
     """The lineage may be over its limit: it has grown, or this object of `ReferenceTable.watched` has lost a hold."""
 
     object_id: bytes = b""
 
 
 Due: TypeAlias = AckReturns | TaskMayReply | AllRegistered
-Effect: TypeAlias = (
-    AddBorrower | RemoveBorrower | PinAtOwner | Freed | FreedValues | Forgot | BorrowLost | ReviewLineage | Due
-)
 
 
 class Wait(msgspec.Struct, eq=False):

@@ -10,23 +10,23 @@ from typing import Any
 
 from ftray.base.ids import host_of
 from ftray.base.wire.placement import is_driver_node
-from ftray.owner.shell.core import Core
+from ftray.owner.shell.owner import Owner
 from ftray.owner.shell.runtime.waiting import Answer
 
 
-def ask_gcs(core: Core, what: str, request: Callable[..., object], *arguments: Any) -> Any:
-    """Calls `request(*arguments, callback)`, a method of `core.gcs`, and waits for its reply. `what` names the wait in
+def ask_gcs(owner: Owner, what: str, request: Callable[..., object], *arguments: Any) -> Any:
+    """Calls `request(*arguments, callback)`, a method of `owner.gcs`, and waits for its reply. `what` names the wait in
     the warning about a silent GCS. Not under the lock. Raises LocalRayletDiedError if the session has ended."""
     answer = Answer()
-    with core.runtime.lock:
+    with owner.runtime.lock:
         request(*arguments, answer.give)
-        core.runtime.flush()
-    core.gcs.wait(answer, what)
-    core.runtime.check_open()
+        owner.runtime.flush()
+    owner.gcs.wait(answer, what)
+    owner.runtime.check_open()
     return answer.message
 
 
-def node_rows(core: Core) -> list[dict[str, Any]]:
+def node_rows(owner: Owner) -> list[dict[str, Any]]:
     """Dead nodes are included, except the private nodes of drivers."""
     return [
         {
@@ -43,6 +43,6 @@ def node_rows(core: Core) -> list[dict[str, Any]]:
             "Labels": dict(record.labels),
             "Pid": record.pid,
         }
-        for record in ask_gcs(core, "ftray.nodes()", core.gcs.nodes) or ()
+        for record in ask_gcs(owner, "ftray.nodes()", owner.gcs.nodes) or ()
         if record.state == 1 or not is_driver_node(record.labels)
     ]

@@ -22,7 +22,7 @@ Rejected: letting the store refuse a result (its task would keep a worker and it
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -31,7 +31,11 @@ from msgspec import Struct
 from ftray.base.config import Config
 from ftray.base.holds import Hold, StallTimeout
 from ftray.base.ids import task_id_of
+from ftray.owner.effects import Effects
 from ftray.owner.references.table import Entry
+from ftray.owner.tasks.effects import (
+    ReviewThrottled,
+)
 from ftray.owner.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source
 from ftray.owner.tasks.queue import Rank
 from ftray.owner.tasks.records import TaskRecord
@@ -51,6 +55,7 @@ with `SHARE` must stay below the point at which spilling begins."""
 SPILL_BYTES_PER_US: Final = 100
 """A task is *quick* if it takes less time than spilling its data at this rate."""
 REMEMBERED_MAX: Final = 64
+_REVIEW: Final = ReviewThrottled()
 
 
 class _Count(Struct, eq=False):
@@ -63,7 +68,7 @@ class _Count(Struct, eq=False):
 
 
 class Backpressure:
-    def __init__(self, tasks: TaskTable, entries: Mapping[bytes, Entry]) -> None:
+    def __init__(self, tasks: TaskTable, entries: Mapping[bytes, Entry], effects: Effects) -> None:
         self._tasks = tasks
         self.stored = StoredResults()
         self.consumers = Consumers(entries)
@@ -71,9 +76,10 @@ class Backpressure:
         defaults = Config()
         self.stall_after_ms = defaults.stall_after_ms
         self.spill_threshold_percent = defaults.spill_threshold_percent
-        self.on_due: Callable[[], None] = lambda: None
-        """Asks the shell to call `release` soon."""
-        self.sources = SourcePauses(self.consumers, self._saturated_pipeline, self._on_source_paused, self._on_changed)
+        self._effects = effects
+        self.sources = SourcePauses(
+            self.consumers, self._saturated_pipeline, self._on_source_paused, self._on_changed, effects
+        )
         self.inputs: dict[TaskRecord, _Count] = {}
         self.outputs: dict[TaskRecord, _Count] = {}
         self.throttled: dict[TaskRecord, Pipeline] = {}
@@ -109,7 +115,7 @@ class Backpressure:
     def _on_changed(self, pipeline: Pipeline) -> None:
         if pipeline.is_held:
             self.held[pipeline] = self._changed[pipeline] = None
-            self.on_due()
+            self._effects.append(_REVIEW)
             return
         self.held.pop(pipeline, None)
         self._changed.pop(pipeline, None)
@@ -376,7 +382,7 @@ class Backpressure:
         if not is_patient and pipeline.unread:  # The program wants more before it drops what it has.
             self._forget_unread(pipeline)
         self._rerouted[task] = None
-        self.on_due()
+        self._effects.append(_REVIEW)
 
     def let_pass(self, task: TaskRecord) -> None:
         """Makes a throttled task QUEUED, and keeps it from being throttled again. The caller queues it."""
@@ -421,7 +427,7 @@ class Backpressure:
                 if is_one_queued or self._is_fed(pipeline, task):
                     return
                 task = pipeline.released = self._input_of_next_call(pipeline) or task
-                self.on_due()
+                self._effects.append(_REVIEW)
             self.let_pass(task)
             self.outputs[task].is_tentative = not is_full and len(self.stored.capacities) > 1
             pipeline.stall.on_progress()

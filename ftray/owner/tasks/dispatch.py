@@ -2,8 +2,7 @@
 
 Role: pure, the owner's half of scheduling. Tasks queue per scheduling class (by requirements, not by function, so that
 functions share leases). A class's leases take tasks round-robin, as many as are expected to fill `pipeline_work_us`:
-many short ones or one long one. Effects are lists that the shell drains: `pushes`, `demands`, `returns`, `recalls`,
-`shrunk`.
+many short ones or one long one. `effects.py` has the effects.
 
 Rules:
 - An unmeasured function is assumed to be long: pipelining must not cost parallelism.
@@ -21,7 +20,7 @@ Rules:
   nothing else waits for a lease. It is reported on each tick; `tasks/speculation.py` ignores duplicates.
 - A queue is ordered by priority and wave (`tasks/queue.py`), and a task with large results may be throttled when its
   turn comes. `policy.py` decides both.
-- A cancelled task that returns from a lease goes to `ended`.
+- A cancelled task that returns from a lease is reported as `Unstarted`.
 - Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
   class than its lease.
 - When there are many classes (each placement group and memory amount has its own), those without tasks and leases are
@@ -37,13 +36,20 @@ import itertools
 import math
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
 from ftray.base.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
+from ftray.owner.effects import Effects
 from ftray.owner.references.table import Entry
 from ftray.owner.tasks.backpressure import Backpressure
+from ftray.owner.tasks.effects import (
+    LeaseChanges,
+    Push,
+    Recall,
+    Unstarted,
+)
 from ftray.owner.tasks.queue import TaskQueue
 from ftray.owner.tasks.records import MEAN_WEIGHT, FunctionInfo, TaskRecord
 from ftray.owner.tasks.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
@@ -227,9 +233,11 @@ class TaskDispatcher:
         pipeline_work_us: float,
         tick_us: float = 20_000.0,
         entries: Mapping[bytes, Entry] | None = None,
+        effects: Effects | None = None,
     ) -> None:
         self.tasks = tasks
-        self.backpressure = Backpressure(tasks, {} if entries is None else entries)
+        self.effects: Effects = deque() if effects is None else effects
+        self.backpressure = Backpressure(tasks, {} if entries is None else entries, self.effects)
         self.now_ms = 0.0
         """The sum of the ticks."""
         self.blocked_classes: dict[ClassQueue, None] = {}
@@ -245,21 +253,14 @@ class TaskDispatcher:
         """The number of classes above which the shell calls `forget_idle`."""
         self._ids = itertools.count(1)
         self.leases: dict[int, Lease] = {}
-        self.pushes: list[tuple[Lease, TaskRecord]] = []
-        self.demands: dict[int, ClassQueue] = {}
+        self.changes = LeaseChanges()
+        """The changes that the shell has yet to send. They are in `effects` unless they are empty."""
         self.lagging: dict[int, ClassQueue] = {}
         """Demands that may be sent a little later."""
         self.reclaimed_early: dict[int, None] = {}
         """Leases that the raylet reclaimed before their grant arrived. Leases that were just returned look the same, so
         the oldest entries are dropped.
         """
-        self.returns: list[int] = []
-        self.recalls: list[tuple[Lease, tuple[bytes, ...]]] = []
-        self.ended: list[TaskRecord] = []
-        """Cancelled tasks and backup attempts that came back from a lease without having run."""
-        self.stragglers: list[tuple[Lease, TaskRecord]] = []
-        self.shrunk: dict[int, dict[str, float]] = {}
-        """The smaller amounts that each shrunk lease needs from now on."""
         self._families: WeakValueDictionary[Any, Siblings[ClassQueue]] = WeakValueDictionary()
         self._holding: dict[Siblings[ClassQueue], None] = {}
         """The families of siblings that may have classes which wait without a lease."""
@@ -281,7 +282,7 @@ class TaskDispatcher:
         """Deletes the classes without tasks and leases; returns the ids of those that the raylet knows."""
         known = []
         for cls in [cls for cls in self.by_id.values() if not cls.queue and not cls.leases]:
-            for table in (self.by_id, self.demands, self.lagging):
+            for table in (self.by_id, self.changes.demands, self.lagging):
                 table.pop(cls.class_id, None)
             if cls.declared:
                 known.append(cls.class_id)
@@ -291,6 +292,30 @@ class TaskDispatcher:
             cls.declared = False
         self.classes_max = max(CLASSES_KEPT, 2 * len(self.by_id))
         return known
+
+    # --- what the raylet is told -------------------------------------------------------------------------------------
+
+    def report_demand(self, cls: ClassQueue, at_once: bool = True) -> None:
+        (self._open_changes().demands if at_once else self.lagging)[cls.class_id] = cls
+
+    def report_lagging(self) -> None:
+        if self.lagging:
+            self._open_changes().demands.update(self.lagging)
+            self.lagging.clear()
+
+    def return_lease(self, lease_id: int) -> None:
+        self._open_changes().returns.append(lease_id)
+
+    def _open_changes(self) -> LeaseChanges:
+        changes = self.changes
+        if not (changes.demands or changes.returns or changes.shrunk):
+            self.effects.append(changes)
+        return changes
+
+    def on_changes_taken(self) -> None:
+        """The shell sends `changes` now, with the lagging demands."""
+        self.report_lagging()
+        self.changes = LeaseChanges()
 
     # --- variants of a class -----------------------------------------------------------------------------------------
 
@@ -367,7 +392,7 @@ class TaskDispatcher:
             made.full_nodes = cls.full_nodes
             self.enqueue(task)
         self._report_priority(cls)
-        self.lower_demand(cls, self.lagging)
+        self.lower_demand(cls, at_once=False)
 
     def move_if_late(self, lease: Lease, task: TaskRecord, now_ms: float) -> bool:
         """Takes back a pushed task that would outlast its node, and queues it in a variant that states its run time."""
@@ -395,7 +420,9 @@ class TaskDispatcher:
         paused = tuple(sorted(for_all)), tuple(sorted(for_retries))
         if paused != family.paused:
             family.paused = paused
-            self.demands.update((x, cls) for x, cls in self.by_id.items() if cls.want and cls.family is family)
+            for cls in self.by_id.values():
+                if cls.want and cls.family is family:
+                    self.report_demand(cls)
 
     def close_on(self, family: ClassQueue, node_id: bytes) -> None:
         """Returns the family's leases on a node when their running tasks have ended."""
@@ -410,7 +437,7 @@ class TaskDispatcher:
             self.give_back(lease)
         if cls.want > len(cls.leases):
             cls.want = len(cls.leases)
-            self.demands[cls.class_id] = cls
+            self.report_demand(cls)
 
     # --- classes that differ only in their amounts -------------------------------------------------------------------
 
@@ -481,7 +508,7 @@ class TaskDispatcher:
             inflight[task.task_id] = task
             task.expect_us = task.function.mean_us + OVERHEAD_US
             lease.load_us += task.expect_us
-            self.pushes.append((lease, task))
+            self.effects.append(Push(lease, task))
             if task.solo:
                 lease.solo = True
                 self._mark_full(lease)
@@ -508,7 +535,7 @@ class TaskDispatcher:
         assert lease.amounts is not None
         needed = {name: max(task.cls.resources[name] for task in lease.inflight.values()) for name in lease.amounts}
         if needed != lease.amounts:
-            lease.amounts = self.shrunk[lease.lease_id] = needed
+            lease.amounts = self._open_changes().shrunk[lease.lease_id] = needed
             self.close(lease)
 
     # --- tasks -------------------------------------------------------------------------------------------------------
@@ -567,7 +594,7 @@ class TaskDispatcher:
         touched: dict[ClassQueue, None] = {}
         for task in reversed(list(tasks)):
             if task.cancelled or task.original is not None:
-                self.ended.append(task)
+                self.effects.append(Unstarted(task))
             else:
                 task.cls = self.with_heap(task.cls, max(task.function.heap_bytes, task.heap_bytes))
                 touched[self._put_first(task)] = None
@@ -610,7 +637,7 @@ class TaskDispatcher:
         """The demand has the priority of the next task. A rise is sent at once."""
         if cls.queue and cls.rank[0] != cls.priority:
             self.by_id[cls.class_id] = cls
-            (self.demands if cls.rank[0] > cls.priority else self.lagging)[cls.class_id] = cls
+            self.report_demand(cls, at_once=cls.rank[0] > cls.priority)
             cls.priority = cls.rank[0]
 
     def _raise_demand(self, cls: ClassQueue) -> None:
@@ -623,18 +650,16 @@ class TaskDispatcher:
         if need > cls.want:
             cls.want = need
             self.by_id[cls.class_id] = cls
-            if cls.sent_want < 4 or need >= 2 * cls.sent_want:
-                self.demands[cls.class_id] = cls
-            else:
-                self.lagging[cls.class_id] = cls
+            self.report_demand(cls, at_once=cls.sent_want < 4 or need >= 2 * cls.sent_want)
         elif cls.group_removed is not None:  # no lease will come: the shell fails these tasks when it sends demands
-            self.by_id[cls.class_id] = self.demands[cls.class_id] = cls
+            self.by_id[cls.class_id] = cls
+            self.report_demand(cls)
 
     def pump(self, cls: ClassQueue) -> None:
         """Pushes as many tasks as the class's leases can take."""
         queue = cls.queue
         room = cls.room
-        pushes = self.pushes
+        effects = self.effects
         depth = self.depth_max
         work_us = self.pipeline_work_us
         passed = 0
@@ -655,7 +680,7 @@ class TaskDispatcher:
                 if self.backpressure.is_active and self.backpressure.throttles(task, cls.rank):
                     queue.popleft()
                     queue = self._settle(cls)
-                    self.lower_demand(cls, self.lagging)
+                    self.lower_demand(cls, at_once=False)
                 if task.state is THROTTLED or room[0] is not lease:
                     continue
                 share = self.backpressure.stored.share_of_worker_queue(function.output_bytes, lease.node_id)
@@ -675,7 +700,7 @@ class TaskDispatcher:
             inflight[task.task_id] = task
             task.expect_us = expect_us
             lease.load_us += expect_us
-            pushes.append((lease, task))
+            effects.append(Push(lease, task))
             if lease.solo or lease.load_us >= work_us or len(inflight) >= depth:
                 room.popleft()
                 lease.has_free_slot = False
@@ -708,14 +733,14 @@ class TaskDispatcher:
         else:
             cls.on_left()
             self._report_priority(cls)
-            self.lower_demand(cls, self.lagging)
+            self.lower_demand(cls, at_once=False)
 
-    def lower_demand(self, cls: ClassQueue, due: dict[int, ClassQueue]) -> None:
-        """Lowers the demand to what is held and queued. `due` is `demands` or `lagging`."""
+    def lower_demand(self, cls: ClassQueue, at_once: bool = True) -> None:
+        """Lowers the demand to what is held and queued."""
         want = min(cls.size + len(cls.leases), cls.want_max + cls.want_extra)
         if want < cls.want:
             cls.want = want
-            due[cls.class_id] = cls
+            self.report_demand(cls, at_once)
 
     def end_worker(self, lease: Lease) -> None:
         """Marks a lease whose worker is about to be killed on purpose."""
@@ -882,7 +907,7 @@ class TaskDispatcher:
         lease.only = head.function
         others = tuple(task.task_id for task in inflight if task.function is not head.function)
         if others and not lease.ending:
-            self.recalls.append((lease, others))
+            self.effects.append(Recall(lease, others))
 
     def close(self, lease: Lease) -> None:
         """Returns the lease once its running tasks are done."""
@@ -894,14 +919,14 @@ class TaskDispatcher:
     def give_back(self, lease: Lease) -> None:
         """Returns an idle lease to the raylet and lowers the demand to what is held and needed."""
         self._remove(lease)
-        self.returns.append(lease.lease_id)
+        self.return_lease(lease.lease_id)
         cls = lease.cls
         if not cls.leases:
             cls.want_extra = 0
         want = min(len(cls.leases) + cls.size, cls.want_max + cls.want_extra)
         if want != cls.want:
             cls.want = want
-            self.demands[cls.class_id] = cls
+            self.report_demand(cls)
 
     def _remove(self, lease: Lease) -> None:
         self.leases.pop(lease.lease_id, None)
@@ -951,7 +976,7 @@ class TaskDispatcher:
         if named is not None:
             self.close(named)
             if len(named.inflight) > 1 and not named.ending:
-                self.recalls.append((named, tuple(named.inflight)[1:]))
+                self.effects.append(Recall(named, tuple(named.inflight)[1:]))
         elif lease_id:
             self.reclaimed_early[lease_id] = None
             if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
@@ -959,7 +984,7 @@ class TaskDispatcher:
 
     def recall_queued(self, cls: ClassQueue) -> None:
         """Asks the workers of a class to return the tasks that they have not started."""
-        self.recalls += [(x, tuple(x.inflight)[1:]) for x in cls.leases.values() if len(x.inflight) > 1]
+        self.effects += [Recall(x, tuple(x.inflight)[1:]) for x in cls.leases.values() if len(x.inflight) > 1]
 
     def tick(self, linger_ticks: int) -> bool:
         """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
@@ -976,7 +1001,7 @@ class TaskDispatcher:
             self._replacing[cls] = ticks + 1
             if ticks >= linger_ticks:
                 del self._replacing[cls]
-                self.lower_demand(cls, self.demands)
+                self.lower_demand(cls)
         for siblings in list(self._holding):
             for _ in range(siblings.tick()):
                 self._release(siblings, siblings.oldest())
@@ -993,15 +1018,20 @@ class TaskDispatcher:
         stuck = lease.seen_count == lease.done_count
         if stuck and len(lease.inflight) > 1 and not lease.blocked:
             self._block(lease)
-            self.recalls.append((lease, tuple(lease.inflight)[1:]))
+            self.effects.append(Recall(lease, tuple(lease.inflight)[1:]))
         if stuck and lease.amounts is not None:
             self._shrink(lease)
         lease.slow_ticks = lease.slow_ticks + 1 if stuck else 0
         lease.seen_count = lease.done_count
-        if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
-            task = next(iter(lease.inflight.values()))
-            if task.options.speculative and 0 <= STRAGGLES * task.function.mean_us < lease.slow_ticks * self.tick_us:
-                self.stragglers.append((lease, task))
+
+    def stragglers(self) -> Iterator[tuple[Lease, TaskRecord]]:
+        """The speculative tasks that take much longer than usual, as of the last tick."""
+        for lease in list(self.leases.values()):
+            if lease.inflight and lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
+                task = next(iter(lease.inflight.values()))
+                usual_us = task.function.mean_us
+                if task.options.speculative and 0 <= STRAGGLES * usual_us < lease.slow_ticks * self.tick_us:
+                    yield lease, task
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Removes the queued tasks and the demand of an infeasible class."""
@@ -1013,7 +1043,7 @@ class TaskDispatcher:
             self.backpressure.take_out(task)
         tasks = self._taken(cls.take_out(lambda task: True) + throttled)
         cls.want = len(cls.leases)
-        self.demands[class_id] = cls
+        self.report_demand(cls)
         return tasks
 
     def take_out(self, lacks: Callable[[TaskRecord], bool]) -> list[TaskRecord]:
@@ -1023,5 +1053,5 @@ class TaskDispatcher:
             if found := cls.take_out(lacks):
                 taken += found
                 self._report_priority(cls)
-                self.lower_demand(cls, self.lagging)
+                self.lower_demand(cls, at_once=False)
         return self._taken(taken)

@@ -17,11 +17,13 @@ the input or by a bug occur on all nodes, so they cost one short pause and no re
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
 from msgspec import Struct
 
 from ftray.owner.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.owner.tasks.effects import (
+    BrokenNode,
+)
 from ftray.owner.tasks.records import TaskRecord
 
 FAILURES_MIN = 3
@@ -31,13 +33,6 @@ PAUSES_MS = (1_000.0, 4_000.0, 16_000.0, 60_000.0)
 FORGET_MS = 180_000.0
 """A function is no longer watched once it has not failed for this long."""
 TASKS_MAX = 1_000
-
-
-class BrokenNode(NamedTuple):
-    """Effect: ask the cluster to avoid this node."""
-
-    node_id: bytes
-    reason: str
 
 
 class _Streak(Struct, eq=False):
@@ -70,7 +65,7 @@ class _Function(Struct, eq=False):
 class NodeFailures:
     """The circuit breakers of one owner. While `watched` is empty, successes need not be reported."""
 
-    __slots__ = ("_dispatcher", "_due_ms", "paused", "reports", "watched")
+    __slots__ = ("_dispatcher", "_due_ms", "paused", "watched")
 
     def __init__(self, dispatcher: TaskDispatcher) -> None:
         self._dispatcher = dispatcher
@@ -78,7 +73,6 @@ class NodeFailures:
         self.watched: dict[tuple[bytes, ClassQueue], _Function] = {}
         self.paused = False
         """Whether any node is paused. The shell must keep calling `tick` while one is."""
-        self.reports: list[BrokenNode] = []
 
     def on_failure(self, task: TaskRecord, lease: Lease, now_ms: float, crashed: bool, last_retry: bool) -> None:
         """A task raised, or its worker crashed. `last_retry`: it runs once more at most."""
@@ -145,7 +139,7 @@ class NodeFailures:
             if not streak.reported and self._is_long(function, streak) and (streak.proved or streak.pauses > 1):
                 streak.reported = True
                 reason = f"{len(streak.tasks)} tasks of {task.function.name} failed in a row, while it works elsewhere"
-                self.reports.append(BrokenNode(node_id, reason))
+                self._dispatcher.effects.append(BrokenNode(node_id, reason))
 
     def _update(self, now_ms: float) -> None:
         """Tells the dispatcher which nodes are paused now."""

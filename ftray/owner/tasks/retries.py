@@ -22,8 +22,12 @@ from zlib import crc32
 from ftray.base.backoff import Backoff
 from ftray.base.wire.messages import TaskFailed
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.effects import (
+    RetryLater,
+)
 from ftray.owner.tasks.node_failures import NodeFailures
 from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.states import PAUSED
 
 _ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))
 """Exceptions that end the worker, which are never retried."""
@@ -71,10 +75,7 @@ def next_delay_s(task: TaskRecord) -> float:
 class Retries:
     """Queues failed tasks again. `avoids_nodes()` says whether the settings allow avoiding nodes."""
 
-    __slots__ = ("_avoids_nodes", "_dispatcher", "has_peers", "nodes", "retry_later")
-
-    retry_later: Callable[[Lease, TaskRecord, float, str], None]
-    """`TaskSubmitter.retry_later`, which the submitter sets."""
+    __slots__ = ("_avoids_nodes", "_dispatcher", "has_peers", "nodes")
 
     def __init__(self, dispatcher: TaskDispatcher, avoids_nodes: Callable[[], bool]) -> None:
         self._dispatcher = dispatcher
@@ -124,6 +125,17 @@ class Retries:
             task.next_attempt()
             task.unstarted += 1
         self._dispatcher.requeue(tasks)
+
+    def retry_later(self, lease: Lease, task: TaskRecord, pause_ms: float, reason: str) -> None:
+        """Queues a task that has failed on this lease after a pause, in which it needs no lease."""
+        self._dispatcher.lower_demand(lease.cls)  # The node would replace a lost lease.
+        self.pause(task, pause_ms, reason)
+
+    def pause(self, task: TaskRecord, pause_ms: float, reason: str) -> None:
+        """Makes a task or call wait for its retry."""
+        self._dispatcher.tasks.park(task, PAUSED, reason)
+        self._dispatcher.backpressure.on_ended(task)  # Other tasks would be held back for its sake.
+        self._dispatcher.effects.append(RetryLater(task.task_id, task.attempt, pause_ms))
 
     def _requeue(self, lease: Lease, task: TaskRecord, may_delay: bool) -> None:
         if self.has_peers:

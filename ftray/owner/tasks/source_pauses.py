@@ -17,6 +17,10 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any, Final
 
+from ftray.owner.effects import Effects
+from ftray.owner.tasks.effects import (
+    PauseSource,
+)
 from ftray.owner.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source, origin_of
 from ftray.owner.tasks.states import SENT
 
@@ -37,6 +41,7 @@ class SourcePauses:
         saturated_pipeline: Callable[[Consumer], Pipeline | None],
         on_paused: Callable[[Pipeline], None],
         on_resumed: Callable[[Pipeline], None],
+        effects: Effects,
     ) -> None:
         self._consumers = consumers
         self._saturated_pipeline = saturated_pipeline
@@ -44,8 +49,7 @@ class SourcePauses:
         self._on_resumed = on_resumed
         self._paused: dict[Any, Source] = {}
         """The paused sources, by `Source.key`."""
-        self.requests: list[tuple[Source, int]] = []
-        """Effects: a source, and the milliseconds for which it should pause. A duration of 0 resumes it."""
+        self._effects = effects
 
     def on_output(self, source: Source, now_ms: float) -> None:
         """A source has stored a result. If it is paused, its worker has missed the request or has been replaced."""
@@ -66,14 +70,14 @@ class SourcePauses:
                 del self._paused[source.key]
                 self._on_resumed(former)
             if pipeline is None:
-                self.requests.append((source, 0))
+                self._effects.append(PauseSource(source, 0))
             else:
                 self._paused[source.key] = source
                 pipeline.sources[source] = None
                 self._on_paused(pipeline)
         if pipeline is not None and source.renewal_ms <= now_ms:
             source.renewal_ms = now_ms + RENEWAL_MS
-            self.requests.append((source, PAUSE_MS))
+            self._effects.append(PauseSource(source, PAUSE_MS))
 
     def _pipeline_to_pause_for(self, source: Source) -> Pipeline | None:
         """The pipeline that gets the source's next result, if none of the source's consumers needs more."""

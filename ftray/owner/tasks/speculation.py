@@ -21,26 +21,20 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.owner.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.owner.tasks.effects import (
+    CancelAttempt,
+    Push,
+)
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, THROTTLED, WAITING
 
 FAILURES_MAX = 3
 """The number of failed backups after which a task waits for its suspect node."""
-
-
-class CancelAttempt(NamedTuple):
-    """Effect: ask the worker to stop a stale attempt."""
-
-    lease: Lease
-    attempt: TaskRecord
-    force: bool
-    recursive: bool
 
 
 class Race(Struct, eq=False):
@@ -55,19 +49,17 @@ class Race(Struct, eq=False):
 
 
 class Backups:
-    """All races of one owner. `yields(task)` says whether a task delivers its results one by one."""
+    """All races of one owner. `may_be_fatal(task, count)` says whether a task may be what has silenced so many nodes.
+    It then gets no backup, which would be the next."""
 
-    __slots__ = ("_dispatcher", "_suspects", "_tasks", "_yields", "cancels", "may_be_fatal", "races")
+    __slots__ = ("_dispatcher", "_may_be_fatal", "_suspects", "_tasks", "races")
 
-    def __init__(self, dispatcher: TaskDispatcher, yields: Callable[[TaskRecord], bool]) -> None:
+    def __init__(self, dispatcher: TaskDispatcher, may_be_fatal: Callable[[TaskRecord, int], bool]) -> None:
         self._dispatcher = dispatcher
         self._tasks = dispatcher.tasks
-        self._yields = yields
         self._suspects: Collection[bytes] = ()
         self.races: dict[bytes, Race] = {}
-        self.cancels: list[CancelAttempt] = []
-        self.may_be_fatal: Callable[[TaskRecord, int], bool] = lambda task, silent: False
-        """Whether a task may be what has silenced so many nodes. It then gets no backup, which would be the next."""
+        self._may_be_fatal = may_be_fatal
 
     # --- starting ----------------------------------------------------------------------------------------------------
 
@@ -116,9 +108,9 @@ class Backups:
         reachable = self._reachable(race)
         if reachable is None:
             if race.queued is None and race.failures < FAILURES_MAX and race.task.has_node_retry:
-                if not self.may_be_fatal(race.task, len(race.running)):
+                if not self._may_be_fatal(race.task, len(race.running)):
                     self._queue(race, race.task.cls)
-        elif self._yields(race.task) or (len(race.running) == 1 and not race.speculative):
+        elif self._tasks.yields(race.task) or (len(race.running) == 1 and not race.speculative):
             self.win(race.running[reachable])  # a stream follows one attempt, so it does not wait for the result
         elif race.queued is not None and not race.queued.cls.speculative:
             self._withdraw(race.queued)
@@ -180,7 +172,7 @@ class Backups:
         if task.state is RACING:
             self.keep_one(task)
         lease = self._dispatcher.lease_of(task) if task.state is SENT else None
-        if lease is None or task.cancelled or (lease, task) in self._dispatcher.pushes:
+        if lease is None or task.cancelled or Push(lease, task) in self._dispatcher.effects:
             return
         lease.inflight[task.task_id] = replace(task, original=task, pinned_ids=())
         self._cancel(lease, lease.inflight[task.task_id], force, recursive=False)
@@ -207,7 +199,7 @@ class Backups:
         attempt.cancelled = True
         if lease.inflight.get(attempt.task_id) is attempt:
             self._dispatcher.close(lease)
-            self.cancels.append(CancelAttempt(lease, attempt, force, recursive))
+            self._dispatcher.effects.append(CancelAttempt(lease, attempt, force, recursive))
 
     def _withdraw(self, record: TaskRecord) -> None:
         """Cancels a record that has not been sent. If it has a lease already, `on_push` stops it."""

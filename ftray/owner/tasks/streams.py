@@ -25,8 +25,11 @@ from collections import deque
 from enum import Enum
 from typing import Final
 
-from ftray.base.ids import TASK_ID_BYTES, return_id
+from ftray.base.ids import COMPLETION_INDEX, TASK_ID_BYTES, return_id
 from ftray.base.wire.messages import DYNAMIC
+from ftray.owner.references.types import Entry
+from ftray.owner.tasks.delivered_items import DeliveredItems
+from ftray.owner.tasks.records import TaskRecord
 
 DROPPED: Final = -1
 """The value of `StreamRead.read` which says that the stream has no reader."""
@@ -263,3 +266,43 @@ class Stream:
             self._unreported_bytes = 0
             return count
         return None
+
+
+class StreamRecord:
+    """One streaming task, from its submission until it has ended and its generator is gone."""
+
+    __slots__ = (
+        "delivered", "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id",
+        "withdrawn", "worker_id",
+    )  # fmt: skip
+
+    def __init__(self, task: TaskRecord, state: Stream) -> None:
+        self.task: TaskRecord | None = task
+        """The stream's task; None once it has ended."""
+        self.task_id = task.task_id
+        self.state = state
+        self.offset = 1 if task.num_returns == DYNAMIC else 0
+        """The return index of item 0."""
+        self.worker_id = b""
+        self.endpoint = ""
+        """The worker that has sent the newest item."""
+        self.newest = -1
+        """The newest item of this attempt."""
+        self.last_lost = -1
+        self.head_id = b""
+        self.head: Entry | None = None
+        self.delivered: DeliveredItems | None = None
+        """The digests of the items, if retries are compared."""
+        self.withdrawn = range(0)
+        """The items whose references were taken, and which wait for the values of a retry that has differed."""
+
+    @property
+    def completion_id(self) -> bytes:
+        return return_id(self.task_id, 0 if self.offset else COMPLETION_INDEX)
+
+    def lists(self, error: object) -> bool:
+        """Whether this is a dynamic task whose function's error becomes the last reference, as in a stream."""
+        return bool(self.offset) and not self.state.left and not isinstance(error, BaseException)
+
+    def item_id(self, index: int) -> bytes:
+        return return_id(self.task_id, index + self.offset)

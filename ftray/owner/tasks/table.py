@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import ENDED, NEW, SENT, TRANSIENT, TRANSITIONS, WAITING, TaskState
+from ftray.owner.tasks.streams import StreamRecord, item_index
 
 
 class IllegalMoveError(AssertionError):
@@ -38,13 +39,17 @@ _KINDS = {before: {after: _kind(before, after) for after in row} for before, row
 
 
 class TaskTable:
-    __slots__ = ("by_id", "waiting")
+    __slots__ = ("by_id", "partial", "streams", "waiting")
 
     def __init__(self) -> None:
         self.by_id: dict[bytes, TaskRecord] = {}
         """The unfinished tasks, in the order of their submission."""
         self.waiting = 0
         """How many tasks and attempts are WAITING."""
+        self.streams: dict[bytes, StreamRecord] = {}
+        """The streaming tasks, until they have ended and their generators are gone."""
+        self.partial: dict[bytes, tuple[int, int]] = {}
+        """Running tasks that have delivered some of their returns -> the latest attempt, and its latest return."""
 
     def move(self, task: TaskRecord, state: TaskState) -> None:
         kind = _KINDS[task.state].get(state)
@@ -87,3 +92,27 @@ class TaskTable:
         if task is None or task.state in TRANSIENT or (task.cancelled and task.state is not SENT):
             return None
         return task
+
+    def unfinished(self, task_id: bytes) -> TaskRecord | None:
+        """Like `find`, but also any task whose stream has not ended."""
+        stream = self.streams.get(task_id)
+        return self.find(task_id) or (stream.task if stream is not None else None)
+
+    def has_delivered(self, task_id: bytes) -> bool:
+        """Whether an unfinished task with a fixed number of returns has yielded some of them."""
+        return task_id in self.partial
+
+    def yields(self, task: TaskRecord) -> bool:
+        """Whether the task delivers its results one by one."""
+        return task.num_returns < 0 or task.task_id in self.partial
+
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
+        """Whether the current attempt of a generator has yet to reach an item that an earlier attempt yielded."""
+        index = item_index(object_id, task.num_returns)
+        if task.num_returns >= 0:
+            attempt, newest = self.partial.get(task.task_id, (-1, -1))
+            return attempt >= 0 and (attempt < task.attempt or newest < index)
+        stream = self.streams.get(task.task_id)
+        if stream is None or stream.task is None:
+            return False
+        return index > (stream.newest if stream.state.attempt == task.attempt else -1)

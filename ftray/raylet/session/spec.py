@@ -91,7 +91,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     config: dict[str, Any] = {}
     fsync: bool | None = None
     """Whether GCS writes survive a power cut; by default, if others can join."""
-    worker_entry: str = "ftray.worker.main:worker_main"
+    worker_entry: str = "ftray.features.worker_entry:worker_main"
     worker_start: str = "ftray.owner.shell.runtime.start:WorkerStart"
     """A forked worker's entry function and argument struct; tests substitute their own."""
     hooks: list[tuple[str, str]] = []

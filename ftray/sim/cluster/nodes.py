@@ -13,10 +13,10 @@ from ftray.base import system
 from ftray.base.config import Config, config_from
 from ftray.base.wire.domains import ON_DEMAND, market_of
 from ftray.exceptions import FtrayError
+from ftray.features import core as core_module
+from ftray.features.core import Core
 from ftray.gcs.files import Files
 from ftray.operations.node.features import NodeFeatures
-from ftray.owner.shell import core as core_module
-from ftray.owner.shell.core import Core
 from ftray.raylet.node import Node
 from ftray.raylet.session.spec import NodeSpec
 from ftray.sim.kernel.disk import SimFiles

@@ -28,7 +28,7 @@ from ftray.base.serialization.codec import dump_inband
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.owner.shell.core import core_or_none
+from ftray.features.core import core_or_none
 from ftray.runtime_env import PRELOAD_VARIABLE
 from ftray.util.multiprocessing.engine import Engine
 from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUnorderedIterator

@@ -12,7 +12,7 @@ from typing import Any
 
 from ftray.base.ids import INDEX0
 from ftray.base.wire.progress_queries import PoolTurn, Turn
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.multiprocessing.scheduler import Batch
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from ftray.base import system
 from ftray.base.wire.wakeup import Wakeup
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.util.arrivals import Arrivals
 
 

@@ -38,7 +38,7 @@ from ftray.base.serialization.reductions import PROTOCOL
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import ActorExit
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 

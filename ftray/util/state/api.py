@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 from ftray.api.cluster.admin_access import session_connection
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
+from ftray.features.core import core_or_none
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.locating import locate
 from ftray.operations.admin.nodes import describe_unanswered
 from ftray.operations.admin.state import LIMIT, ClusterState
 from ftray.operations.admin.usage import ClusterUsage
-from ftray.owner.shell.core import core_or_none
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.raylet.session.spec import endpoints_of
 from ftray.util.state.common import (

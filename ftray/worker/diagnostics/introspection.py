@@ -215,7 +215,7 @@ class Introspector:
                 {
                     "call": wait.call,
                     "objects": len(missing),
-                    "waits": [f"{short_object(x)}: {self._objects.describe(x)}" for x in missing[:5]],
+                    "waits": [f"{short_object(x)}: {self._runtime.shell.describe(x)}" for x in missing[:5]],
                 }
             )
         return {"rows": rows, "total": max(total, len(rows)), "blocked": blocked}

@@ -50,9 +50,8 @@ class ArgumentLoader:
         self._objects = objects
         self._pending = pending
         self._events = events
-        objects.upcoming = self._upcoming
 
-    def _upcoming(self) -> list[bytes]:
+    def upcoming(self) -> list[bytes]:
         node_id = self._runtime.node_id
         queued = list(islice(self._pending, AHEAD_MAX))  # in one step: other threads change the queue
         deps = [dep for link, push, _ in queued if link is not None for dep in push.deps[:AHEAD_MAX]]

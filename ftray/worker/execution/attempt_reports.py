@@ -37,7 +37,6 @@ class AttemptReports:
         """By blocked task."""
         self._parent_link: Link | None = None
         self._scheduled = False
-        costs.hand_over = self._hand_over
 
     def on_blocked(self) -> None:
         """The calling thread gives up its CPU."""
@@ -71,7 +70,7 @@ class AttemptReports:
             if not wait.announced:
                 self._send(wait.link, task_id, wait, flush=True)
 
-    def _hand_over(self) -> None:
+    def hand_over(self) -> None:
         task_id = self._ledger.parent_id
         link = self._parent_link
         if link is not None and not link.closed and task_id in self._state.started:

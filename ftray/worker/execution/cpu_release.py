@@ -163,7 +163,7 @@ class CpuRelease:
                 if entry is None or entry.state is not PENDING:
                     continue
                 if entry.owner is None:  # a task submitted here produces it
-                    task = self._peers.tasks.get(object_id[:TASK_ID_BYTES])
+                    task = self._runtime.state.tasks.by_id.get(object_id[:TASK_ID_BYTES])
                     return AWAITS_CALL if task is not None and task.actor is not None else AWAITS_ANYTHING
                 borrowed.setdefault(entry.owner, (entry.owner_endpoint, []))[1].append(object_id)
             for owner, (endpoint, requested) in borrowed.items():

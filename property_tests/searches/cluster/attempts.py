@@ -48,7 +48,7 @@ def standing(
             x.runtime.worker_id == runtime.worker_id and x.runtime.generation > runtime.generation for _, x in cores
         ):
             continue
-        race = core.submitter.backups.races.get(task_id)
+        race = core.runtime.state.backups.races.get(task_id)
         running = {each.attempt: lease for lease, each in race.running.items()} if race is not None else {}
         if attempt in running and running[attempt].worker_id == worker_id:
             return "counts" if attempt == max(running) else "overtaken"

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from ftray.base.ids import creator_of_group, creator_tag
+from ftray.features.core import Core
 from ftray.features.durable.actor.mode import DurableMode
 from ftray.features.succession.logic.record_format import FUNCTION
 from ftray.gcs.state import replica_records
@@ -17,7 +18,6 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.operations.node.features import NodeFeatures
 from ftray.owner.references.types import REGISTERED
-from ftray.owner.shell.core import Core
 from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
@@ -143,7 +143,7 @@ def _check_tasks(core: Core) -> None:
         actors = list(core.actors.calls.values())
         if core.runtime.is_leaving:
             actors += [task.actor for task in dispatcher.tasks.by_id.values() if task.actor is not None]
-        check_tasks(dispatcher, core.submitter.backups.races, dict.fromkeys(actors))
+        check_tasks(dispatcher, core.runtime.state.backups.races, dict.fromkeys(actors))
 
 
 def _check_durable_calls(core: Core) -> None:

@@ -13,7 +13,7 @@ from msgspec import Meta
 from chaos.programs import Shape
 from ftray.base.wire.domains import MARKET_LABEL, ZONE_LABEL
 from ftray.chaos.faults import Milliseconds
-from ftray.owner.shell.core import Core
+from ftray.features.core import Core
 from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process

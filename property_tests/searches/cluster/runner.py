@@ -31,7 +31,7 @@ from ftray.base import system
 from ftray.base.config import Config
 from ftray.chaos.faults import Fault
 from ftray.driver import joining
-from ftray.owner.shell.core import Core, get_core
+from ftray.features.core import Core, get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host

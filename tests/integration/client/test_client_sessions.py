@@ -28,10 +28,10 @@ from ftray.exceptions import (
     GetTimeoutError,
     ProtocolVersionError,
 )
+from ftray.features.core import get_core
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.rotation import Rotation
 from ftray.operations.client.transport import messages as m
-from ftray.owner.shell.core import get_core
 from ftray.util import prefetch, state
 from ftray.util.placement_group import placement_group, remove_placement_group
 

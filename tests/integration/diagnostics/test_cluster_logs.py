@@ -19,12 +19,12 @@ import ftray
 from ftray.api.cluster.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
+from ftray.features.core import get_core
 from ftray.gcs.state.tables import Table
 from ftray.operations.admin.archive import ArchiveReader
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.locating import locate
 from ftray.operations.admin.logs import ClusterLogs, LogFile, LogNotFoundError
-from ftray.owner.shell.core import get_core
 from ftray.util.state import get_actor, get_log, list_logs
 
 FILE_BYTES = 2_000

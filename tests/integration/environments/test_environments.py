@@ -22,9 +22,9 @@ import ftray
 from ftray.base.ids import content_hash
 from ftray.driver import joining
 from ftray.exceptions import RuntimeEnvSetupError
+from ftray.features.core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import PACKAGES
-from ftray.owner.shell.core import get_core
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
 from ftray.runtime_env import THREAD_VARIABLES, RuntimeEnv

@@ -6,9 +6,9 @@ from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
+from ftray.features.core import get_core
 from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, JOB_KEYS
 from ftray.gcs.state.tables import KvRecord, Table
-from ftray.owner.shell.core import get_core
 
 
 def keys() -> set[str]:

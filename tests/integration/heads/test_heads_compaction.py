@@ -9,9 +9,9 @@ import pytest
 from support.processes import wait_until
 
 from ftray.cluster_utils import Cluster
+from ftray.features.core import get_core
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result
-from ftray.owner.shell.core import get_core
 
 VALUE_BYTES = 4 << 20
 KEYS = 10

@@ -11,7 +11,7 @@ import pytest
 from support.processes import check_drained
 
 import ftray
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 
 SESSION = {"num_cpus": 2}
 pytestmark = pytest.mark.usefixtures("session")

@@ -19,7 +19,7 @@ from ftray.chaos.conditions import Condition
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.leaks import in_driver
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits]
@@ -39,7 +39,9 @@ def assert_nothing_is_left(cluster):
         wait_for_none(lambda node=node: ask(cluster, node, "node")["leases"], LIMIT_S, "leases")
         wait_for_none(lambda node=node: ask(cluster, node, "memory")["objects"], LIMIT_S, "objects")
     assert (
-        not core.runtime.reactor.handler_errors and not core.recovery.lineage.tasks and not core.submitter.backups.races
+        not core.runtime.reactor.handler_errors
+        and not core.recovery.lineage.tasks
+        and not core.runtime.state.backups.races
     )
 
 

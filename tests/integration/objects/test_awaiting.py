@@ -13,8 +13,8 @@ from support.processes import check_drained, wait_for_file, wait_until, worker_e
 
 import ftray
 from ftray.api.context import ask_raylet
+from ftray.features.core import get_core
 from ftray.owner.references.objects import PENDING
-from ftray.owner.shell.core import get_core
 
 MB = 1 << 20
 SESSION = {"num_cpus": 2, "object_store_memory": 32 * MB}

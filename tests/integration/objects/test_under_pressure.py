@@ -12,10 +12,10 @@ from support.processes import is_running, wait_until
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.exceptions import GetTimeoutError, OwnerDiedError
-from ftray.owner.shell.core import get_core
+from ftray.features.cluster_core import introspector
+from ftray.features.core import get_core
 from ftray.owner.shell.rpc import raylet_client
 from ftray.owner.shell.runtime import waiting
-from ftray.worker.assembly import introspector
 
 SESSION = {"num_cpus": 2, "object_store_memory": 32 << 20}
 

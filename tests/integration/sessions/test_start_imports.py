@@ -64,8 +64,8 @@ import ftray
 session = ftray.init(num_cpus=1)
 
 def facts():
-    main = sys.modules["ftray.worker.main"]
-    return os.getpid(), os.getppid(), sys.modules["ftray.owner.shell.core"].get_core() in main._prepared.values()
+    main = sys.modules["ftray.features.worker_entry"]
+    return os.getpid(), os.getppid(), sys.modules["ftray.features.core"].get_core() in main._prepared.values()
 
 worker, fork_server, prepared = ftray.get(ftray.remote(facts).remote(), timeout=50)
 pids = {"driver": os.getpid(), "node": session["pid"], "fork server": fork_server, "worker": worker}

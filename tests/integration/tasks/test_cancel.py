@@ -24,7 +24,7 @@ from support.processes import (
 
 import ftray
 from ftray import exceptions
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.owner.tasks.dispatch import TaskDispatcher
 
 SESSION = {"num_cpus": 2, "resources": {"slot": 1}, "_system_config": {"infeasible_timeout_ms": 60_000}}
@@ -116,7 +116,7 @@ def test_tasks_pushed_behind_one_that_runs(tmp_path: Path, monkeypatch: pytest.M
     Path(gate).touch()
     assert ftray.get([first, refs[1], refs[2], refs[4]], timeout=GET_S) == [-1, 101, 102, 104]
     assert not [number for number in (100, 103, 105) if Path(tmp_path, f"ran-{number}").exists()]
-    assert not get_core().submitter.attempts.forced
+    assert not get_core().attempts.forced
 
 
 # --- while it runs ----------------------------------------------------------------------------------------------------
@@ -319,7 +319,7 @@ def test_force_kills_the_worker_and_costs_others_nothing(tmp_path: Path, monkeyp
     assert [number for number, _ in results] == [1, 2, 3]
     assert pid not in {other for _, other in results}
     assert [(record.retries_left, record.solo) for record in records] == [(1, False)] * 3
-    assert not get_core().submitter.attempts.forced
+    assert not get_core().attempts.forced
 
 
 def test_a_worker_that_is_worth_keeping_is_free_again_when_its_task_has_ended(tmp_path: Path) -> None:

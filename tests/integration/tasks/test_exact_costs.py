@@ -20,7 +20,7 @@ import pytest
 from support.processes import once_blocked, wait_for_file
 
 import ftray
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 
 SESSION = {"num_cpus": 1, "_system_config": {"memory_monitor_period_ms": 0}}
 SYSCALLS = frozenset(
@@ -59,7 +59,7 @@ def wire() -> Iterator[Counter[str]]:
     seen: Counter[str] = Counter()
     core = get_core()
     me = threading.get_ident()
-    links = [*core.submitter.channels.values(), *(c.link for c in core.actors.calls.values() if c.link is not None)]
+    links = [*core.peers.task_channels.values(), *(c.link for c in core.actors.calls.values() if c.link is not None)]
     links.append(core.raylet.link)
     handlers = {}
     for link in links:

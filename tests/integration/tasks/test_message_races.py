@@ -23,11 +23,11 @@ import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
 from ftray.base.wire.messages import RecallTasks
+from ftray.features.cluster_core import introspector
+from ftray.features.core import get_core
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
-from ftray.owner.shell.core import get_core
 from ftray.owner.shell.gcs_queries import ask_gcs
-from ftray.worker.assembly import introspector
 
 MB = 1 << 20
 SESSION = {
@@ -208,7 +208,7 @@ def test_a_forced_cancellation_and_a_reply_that_waits_for_registrations(tmp_path
         wait_for_file(tmp_path / "ran")
         assert ftray.wait([ref], timeout=0)[0] == []
         ftray.cancel(ref, force=True)
-        wait_for_none(lambda: get_core().submitter.attempts.forced, what="leases whose workers are to die")
+        wait_for_none(lambda: get_core().attempts.forced, what="leases whose workers are to die")
     finally:
         os.kill(pid, signal.SIGCONT)
     check_cancelled(ref, "keep")
@@ -271,7 +271,7 @@ def test_a_forced_cancellation_that_finds_the_worker_dead(tmp_path: Path) -> Non
         lease, _ = pushed(ref) or pytest.fail("it was pushed")
         kill_unseen(lease)
         core.canceller.cancel_object(ref.binary(), True, True)
-        assert not core.submitter.attempts.forced
+        assert not core.attempts.forced
         core.runtime.flush()
     check_cancelled(ref, "holding")
 

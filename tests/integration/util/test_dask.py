@@ -141,7 +141,7 @@ def test_an_array_stays_in_the_store() -> None:
 
 
 def test_intermediate_results_do_not_come_here() -> None:
-    from ftray.owner.shell.core import get_core
+    from ftray.features.core import get_core
 
     pinned: set[bytes] = set()
 

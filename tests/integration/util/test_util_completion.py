@@ -15,7 +15,7 @@ from support.processes import wait_for_file, wait_for_none
 
 import ftray
 from ftray import exceptions
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.util import as_completed, map_unordered
 from ftray.util.arrivals import Arrivals
 

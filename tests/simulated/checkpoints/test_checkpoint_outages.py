@@ -22,7 +22,7 @@ import ftray
 from ftray.base import system
 from ftray.exceptions import CheckpointError
 from ftray.features.checkpoints import backlog, large_values, storage, url_storage
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 
 pytestmark = pytest.mark.heavy
 

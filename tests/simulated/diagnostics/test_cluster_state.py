@@ -12,9 +12,9 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.cluster.admin_access import session_connection
 from ftray.base import system
+from ftray.features.core import get_core
 from ftray.operations.admin import actions
 from ftray.operations.admin.state import ClusterState
-from ftray.owner.shell.core import get_core
 from ftray.util import state
 from ftray.util.state.exception import RayStateApiException
 

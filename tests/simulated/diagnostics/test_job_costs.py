@@ -12,11 +12,11 @@ from support.simulation import simulated
 import ftray
 from ftray.base import system
 from ftray.driver.job_outcome import log_cost
+from ftray.features.core import get_core
 from ftray.gcs.history.costs import describe_cost
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
 from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.state import ClusterState
-from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.util.placement_group import placement_group, remove_placement_group
 from property_tests.searches.cluster.scenario import Fault

@@ -12,9 +12,9 @@ from ftray.base.wire import node_queries, process_queries
 from ftray.base.wire.queries import TypedQuery
 from ftray.base.wire.wait_queries import FactsWanted, Notice, ProcessFactsWanted, Spilled
 from ftray.exceptions import FtrayError
-from ftray.owner.shell.core import get_core
+from ftray.features.cluster_core import introspector
+from ftray.features.core import get_core
 from ftray.raylet.admin.notices import Delivery
-from ftray.worker.assembly import introspector
 
 
 def declared_in(module):

@@ -14,9 +14,9 @@ from support.simulation import QUICK_DEATHS, simulated
 
 import ftray
 from ftray.exceptions import SerializationError
+from ftray.features.core import get_core
 from ftray.operations.admin.backup import back_up, restore
 from ftray.operations.admin.connection import ClusterAddress, ClusterConnection
-from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.util import DurableDict
 

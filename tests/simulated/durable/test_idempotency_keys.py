@@ -28,7 +28,7 @@ from ftray.base import system
 from ftray.driver import joining
 from ftray.driver.restarts import Restart, record_restart
 from ftray.exceptions import IdempotencyKeyError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.util.queue import Queue
 
 pytestmark = pytest.mark.heavy

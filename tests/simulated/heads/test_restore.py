@@ -9,8 +9,8 @@ from support.simulated.checkpoints import warnings_logged
 from support.simulation import TIMEOUT_S, simulated
 
 import ftray
+from ftray.features.core import get_core
 from ftray.operations.admin.backup import back_up, restore
-from ftray.owner.shell.core import get_core
 
 
 @ftray.remote(num_cpus=1, max_restarts=1)

@@ -13,7 +13,7 @@ import ftray
 from ftray.base import system
 from ftray.base.wire.messages import CancelTask, ResolveObjects
 from ftray.exceptions import AttemptsDifferError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.util.state import list_cluster_events
 
 pytestmark = pytest.mark.heavy
@@ -648,7 +648,7 @@ def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluste
     wait_until(lambda: not stable.node.raylet.leases.by_id, LIMIT_S, "the called worker is idle")
     result = read_slowly.remote([first])
     wait_until(lambda: get_core().objects.uses.tasks[first.task_id().binary()].is_lent, LIMIT_S, "the piece is read")
-    assert get_core().submitter.tasks_at(bytes.fromhex(called))
+    assert get_core().peers.tasks_at(bytes.fromhex(called))
     roll_call = Messages().before("send", "RollCallAnswer", on=stable)
     lose(cluster, node, second)
     roll_call.wait()

@@ -22,8 +22,8 @@ from ftray.exceptions import (
     ProgressError,
     SerializationError,
 )
+from ftray.features.core import get_core
 from ftray.features.succession.logic.lineage_transfer import unpack
-from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 

@@ -14,7 +14,7 @@ from support.simulation import simulated
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.base import system
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 
 SILENCE_MS = 100
 TIMEOUT_S = 20.0
@@ -124,7 +124,7 @@ def test_a_task_that_was_never_sent_spends_no_retry(cluster):
     for pid in workers:
         local_process(cluster, pid).freeze()
     ref = ftray.remote(max_retries=0)(lambda: system.getpid()).remote()
-    wait_until(lambda: get_core().submitter.channels, what="a worker is leased")
+    wait_until(lambda: get_core().peers.task_channels, what="a worker is leased")
     for pid in workers:
         local_process(cluster, pid).send_signal(signal.SIGKILL)
     assert ftray.get(ref, timeout=TIMEOUT_S) not in workers

@@ -10,7 +10,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.sim.cluster.nodes import MEMORY_BYTES
 
 MB = 1 << 20

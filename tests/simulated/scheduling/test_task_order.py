@@ -11,7 +11,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.owner.tasks.states import THROTTLED
 
 pytestmark = pytest.mark.heavy

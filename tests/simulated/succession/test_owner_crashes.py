@@ -30,9 +30,9 @@ from ftray.base import system
 from ftray.base.wire.process_endpoints import worker_socket
 from ftray.driver import joining
 from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
+from ftray.features.core import get_core
 from ftray.features.succession.worker.escapes import EXIT_WAIT_S
 from ftray.gcs.state.commands import KillActor
-from ftray.owner.shell.core import get_core
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from property_tests.searches.cluster.scenario import Fault

@@ -10,8 +10,8 @@ from support.simulation import simulated
 
 import ftray
 from ftray.exceptions import AttemptsDifferError, GetTimeoutError
+from ftray.features.core import get_core
 from ftray.features.succession.logic.batches import REVIEW_MS
-from ftray.owner.shell.core import get_core
 
 pytestmark = pytest.mark.heavy
 

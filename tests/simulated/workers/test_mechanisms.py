@@ -23,7 +23,7 @@ from chaos.programs import Shape
 from ftray.base import system
 from ftray.base.wire.domains import MARKET_LABEL
 from ftray.exceptions import WorkerCrashedError
-from ftray.owner.shell.core import get_core
+from ftray.features.core import get_core
 from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ftray.util.queue import Queue

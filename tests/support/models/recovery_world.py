@@ -18,7 +18,7 @@ from ftray.owner.lineage.rerun_results import RerunResults
 from ftray.owner.lineage.table import Yielded
 from ftray.owner.references.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
 from ftray.owner.references.table import ReferenceTable
-from ftray.owner.references.types import ReviewLineage
+from ftray.owner.references.types import Freed, ReviewLineage
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 
 HOME = b"home"
@@ -204,7 +204,7 @@ class World:
 
     # --- the shell ---------------------------------------------------------------------------------------------------
 
-    def find(self, task_id):
+    def unfinished(self, task_id):
         return self.tasks.get(task_id)
 
     def has_delivered(self, task_id):
@@ -214,19 +214,15 @@ class World:
         return False
 
     def flush(self):
-        while self.logic.effects or self.table.effects:
-            while self.logic.effects:
-                self.carry_out(self.logic.effects.popleft())
-            for freed in self.table.take_effects():
-                if isinstance(freed, ReviewLineage):
-                    self.logic.references.review(freed.object_id)
-                elif freed.entry.state is IN_STORE:
-                    self.logic.on_freed(freed.object_id, freed.entry.value)
-                elif freed.object_id in self.logic.moved:
-                    self.logic.on_freed(freed.object_id, None)
+        while self.table.effects:
+            self.carry_out(self.table.effects.popleft())
 
     def carry_out(self, effect):
         match effect:
+            case ReviewLineage(object_id):
+                self.logic.references.review(object_id)
+            case Freed(object_id, entry) if entry.state is IN_STORE or object_id in self.logic.moved:
+                self.logic.on_freed(object_id, entry.value if entry.state is IN_STORE else None)
             case effects.ScheduleSearch():
                 self.logic.start_search()
             case effects.SearchLater(object_ids):

@@ -10,8 +10,7 @@ import pytest
 from ftray.api.lifecycle import PRELOADED
 from ftray.base import system
 from ftray.base.config import Config
-from ftray.owner.shell.runtime.state import Runtime
-from ftray.worker.assembly import assemble
+from ftray.features.cluster_core import ClusterCore
 
 SLOW = {"asyncio", "difflib", "zipfile"}
 """Modules of which each takes milliseconds, and that hardly any program needs before its first result."""
@@ -25,7 +24,7 @@ WITH_TRIO = {"shutil", "ssl", "trio", "urllib.parse"}
     [
         ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | WITH_TRIO | LATER),
         ("the program", ", ".join((*PRELOADED, "ftray.driver.joining")), SLOW | WITH_TRIO),
-        ("a worker", "ftray.worker.main", SLOW),
+        ("a worker", "ftray.features.worker_entry", SLOW),
         ("the node, until it forks the fork server", "ftray.operations.node.main, ftray.raylet.node", SLOW),
     ],
 )
@@ -42,8 +41,7 @@ def test_an_assembled_core_has_nothing_of_one_process() -> None:
     calls = [name for name in system.replaceable() - harmless if callable(getattr(system, name))]
     previous = system.override({name: lambda *args, name=name, **kwargs: used.append(name) or 0 for name in calls})
     try:
-        runtime = Runtime(Config(), bytes(32), bytes(16), is_driver=False)
-        assemble(runtime, "/nowhere")
+        runtime = ClusterCore(Config(), bytes(32), bytes(16), False, "/nowhere").runtime
     finally:
         system.override(previous)
     assert used == []

@@ -7,7 +7,7 @@ constructor never runs again after any call has.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation
@@ -34,53 +34,31 @@ from ftray.features.durable.log.keyed_replies import KEYS_DEFAULT, KeyedReplies
 from ftray.features.durable.log.records import DurableLog, Reply
 from ftray.features.durable.pickling.actor_state import StateCodec
 from ftray.owner.shell.objects.access import ObjectAccess
-from ftray.owner.shell.rpc.function_table import FunctionTable
-from ftray.owner.shell.rpc.gcs_access import GcsAccess
-from ftray.owner.shell.rpc.liveness import Liveness
-from ftray.owner.shell.rpc.peers import Peers
-from ftray.owner.shell.rpc.raylet_client import RayletClient
+from ftray.owner.shell.owner import Owner
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Answer, block
-from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
-from ftray.owner.shell.submission.cancellation import TaskCanceller
-from ftray.owner.shell.submission.placement_groups import GroupWatcher
-from ftray.owner.shell.submission.task_submitter import TaskSubmitter
-from ftray.worker.actor_host.host import ActorHost
-from ftray.worker.execution.receiver import TaskReceiver
-from ftray.worker.execution.replies import ReplySender
-
-
-class Submitters(NamedTuple):
-    """The components through which the actor makes calls."""
-
-    functions: FunctionTable
-    tasks: TaskSubmitter
-    actors: ActorSubmitter
-    canceller: TaskCanceller
-    groups: GroupWatcher
-    receipts: Receipts
+from ftray.worker.wiring import Execution
 
 
 def start_durable(
-    runtime: Runtime,
-    host: ActorHost,
-    receiver: TaskReceiver,
-    replies: ReplySender,
-    objects: ObjectAccess,
-    raylet: RayletClient,
-    gcs: GcsAccess,
-    liveness: Liveness,
-    peers: Peers,
+    owner: Owner,
+    execution: Execution,
+    receipts: Receipts,
     kept: KeptReferences,
-    submitters: Submitters,
     spec: ActorCreation,
     load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
 ) -> DurableMode:
     """Builds the components of a durable actor, and restores or constructs its instance. Propagates the constructor's
     error. Raises FtrayError if the state cannot be saved or restored."""
+    runtime = owner.runtime
+    objects = owner.objects
+    gcs = owner.gcs
+    peers = owner.peers
+    actors = owner.actors
+    host = execution.host
+    receiver = execution.receiver
     state = host.state
     name = spec.class_name
-    functions, tasks, actors, canceller, groups, receipts = submitters
 
     def on_replaced(reason: str) -> None:
         state.exit_code = 1
@@ -95,9 +73,9 @@ def start_durable(
     codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX, replays=spec.checkpoint_every > 1, has_rows=True)
     packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
     calls = _call_table(runtime, spec, log, state.actor_class)
-    commits = Committer(runtime, calls, replicated, kept, receiver, replies, liveness)
+    commits = Committer(runtime, calls, replicated, kept, receiver, execution.replies, owner.liveness)
     runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
-    callers = Callers(runtime, log, commits, liveness, gcs)
+    callers = Callers(runtime, log, commits, owner.liveness, gcs)
     children = ChildHandles(runtime, gcs, actors.creation, kept, state.actor_id)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name, children)
     receipts.outbox = outbox = Outbox(
@@ -107,10 +85,10 @@ def start_durable(
         references,
         renamed,
         objects,
-        functions,
-        tasks,
+        owner.functions,
+        owner.submitter,
         actors,
-        canceller,
+        owner.canceller,
         receipts,
         state.actor_id,
         name,
@@ -118,7 +96,7 @@ def start_durable(
         host.wake,
     )
     runtime.features.attach(outbox)
-    large = LargeResults(runtime, objects, raylet, callers)
+    large = LargeResults(runtime, objects, owner.raylet, callers)
     keyed = KeyedCalls(runtime, calls, references, name)
     stager = Stager(runtime, spec, receiver, calls, codec, runner, commits, callers, references, outbox, large, keyed)
     resends = AwaitedResends(runtime, spec, receiver, gcs, peers, calls, commits, outbox)
@@ -136,7 +114,9 @@ def start_durable(
         serve_forecasts(peers, outbox, commits)
         return mode
     _adopt_replies(runtime, objects, log, commits)
-    restorer = Restorer(runtime, objects, log, outbox, references, kept, functions, tasks, actors, groups, renamed)
+    restorer = Restorer(
+        runtime, objects, log, outbox, references, kept, owner.functions, owner.submitter, actors, owner.groups, renamed
+    )
     restorer.restore()
     keyed.adopt(renaming_loader(objects, renamed))
     stager.adopt(runner.restore(log))

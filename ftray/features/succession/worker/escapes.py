@@ -32,16 +32,10 @@ from ftray.features.succession.logic.batches import REVIEW_MS, Batches
 from ftray.features.succession.logic.escape_log import EscapeLog
 from ftray.owner.features import Feature, Resume
 from ftray.owner.lineage.comparison import Digests
-from ftray.owner.lineage.effects import TaskResubmitter
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import IN_STORE, PENDING
 from ftray.owner.references.table import Entry
-from ftray.owner.shell.objects.access import ObjectAccess
-from ftray.owner.shell.rpc.function_table import FunctionTable
-from ftray.owner.shell.rpc.raylet_client import RayletClient
-from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.owner import Owner
 from ftray.owner.shell.runtime.waiting import Answer, block
-from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.tasks.records import TaskRecord
 
 log = logging.getLogger("ftray.worker")
@@ -56,31 +50,19 @@ tasks in these records until it ends. That costs memory, and changes no result."
 class Escapes(Feature):
     """Implements the log's `Owner`. `keepers` are the borrowers that are durable actors."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        functions: FunctionTable,
-        objects: ObjectAccess,
-        reconstruction: Reconstruction,
-        tasks: TaskResubmitter,
-        actors: ActorSubmitter,
-        keepers: Container[bytes],
-        receipts: Receipts,
-        delivered_digests: Callable[[bytes], Digests],
-    ) -> None:
-        self._runtime = runtime
-        self._raylet = raylet
-        self._functions = functions
-        self._reconstruction = reconstruction
-        self._copies = objects.copies
-        self._irreplaceable = objects.irreplaceable
+    def __init__(self, owner: Owner, keepers: Container[bytes], receipts: Receipts) -> None:
+        self._runtime = runtime = owner.runtime
+        self._raylet = raylet = owner.raylet
+        self._functions = owner.functions
+        self._reconstruction = reconstruction = owner.reconstruction
+        self._copies = owner.objects.copies
+        self._irreplaceable = owner.objects.irreplaceable
         self._keepers = keepers
         self._receipts = receipts
-        self._actors = actors.calls
-        self._adopted = actors.creation.adopted
-        self.unfinished: Callable[[bytes], TaskRecord | None] = tasks.find
-        self.delivered_digests: Callable[[bytes], Digests] = delivered_digests
+        self._actors = owner.actors.calls
+        self._adopted = owner.actors.creation.adopted
+        self.unfinished: Callable[[bytes], TaskRecord | None] = runtime.state.tasks.unfinished
+        self.delivered_digests: Callable[[bytes], Digests] = owner.task_manager.delivered_digests
         self._uses = reconstruction.uses
         self._log = EscapeLog(runtime.table, reconstruction.lineage, self._uses, self)
         self.batches = Batches(self._log, runtime.entries, lambda: reconstruction.enabled)

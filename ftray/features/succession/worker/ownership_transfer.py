@@ -42,57 +42,30 @@ from ftray.features.succession.logic.records import attempts_skipped
 from ftray.features.succession.worker.escapes import EXIT_WAIT_S, Escapes
 from ftray.features.succession.worker.successor import Successor
 from ftray.gcs.state.tables import ActorRecord
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import FAILED, IN_STORE, PENDING
 from ftray.owner.references.table import Entry
-from ftray.owner.shell.objects.copies import ObjectCopies
-from ftray.owner.shell.rpc.function_table import FunctionTable
-from ftray.owner.shell.rpc.gcs_access import GcsAccess
-from ftray.owner.shell.rpc.liveness import Liveness
-from ftray.owner.shell.rpc.peers import PeerChannel, Peers
-from ftray.owner.shell.rpc.raylet_client import RayletClient
-from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.owner import Owner
+from ftray.owner.shell.rpc.peers import PeerChannel
 from ftray.owner.shell.runtime.waiting import block
-from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
-from ftray.owner.shell.submission.placement_groups import GroupWatcher
-from ftray.owner.shell.submission.recovery import Recovery
-from ftray.owner.tasks.dispatch import TaskDispatcher
 
 
 class OwnershipTransfer:
-    def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        gcs: GcsAccess,
-        liveness: Liveness,
-        peers: Peers,
-        functions: FunctionTable,
-        dispatcher: TaskDispatcher,
-        reconstruction: Reconstruction,
-        recovery: Recovery,
-        groups: GroupWatcher,
-        actors: ActorSubmitter,
-        copies: ObjectCopies,
-        escapes: Escapes,
-        keepers: Keepers,
-        send_frees: Callable[[], None],
-    ) -> None:
-        self._runtime = runtime
-        self._raylet = raylet
-        self._gcs = gcs
-        self._liveness = liveness
-        self._peers = peers
-        self._functions = functions
-        self._dispatcher = dispatcher
-        self._reconstruction = reconstruction
-        self._recovery = recovery
-        self._groups = groups
-        self._actors = actors
-        self._copies = copies
+    def __init__(self, owner: Owner, escapes: Escapes, keepers: Keepers) -> None:
+        self._runtime = owner.runtime
+        self._raylet = owner.raylet
+        self._gcs = owner.gcs
+        self._liveness = owner.liveness
+        self._peers = owner.peers
+        self._functions = owner.functions
+        self._dispatcher = owner.runtime.state.dispatcher
+        self._reconstruction = owner.reconstruction
+        self._recovery = owner.recovery
+        self._groups = owner.groups
+        self._actors = owner.actors
+        self._copies = owner.objects.copies
         self._escapes = escapes
         self._keepers = keepers
-        self._send_frees = send_frees
+        self._send_frees = owner.objects.send_frees
 
     def hand_over(self, callers: Callable[[], list[PeerHello]], keeps_pins: bool = False) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
@@ -227,7 +200,7 @@ class OwnershipTransfer:
             runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
         )
         runtime.features.attach(successor)
-        self._recovery.enable()
+        self._runtime.state.record_lineage()
         own = (x for x, entry in runtime.entries.items() if entry.owner is None and entry.state in (PENDING, IN_STORE))
         self._reconstruction.moved.update(own)  # their copies may be anywhere
         self._restore_lineage(records, message)

@@ -103,5 +103,5 @@ class Successor(Feature):
                 error = OwnerDiedError(object_id.hex(), why, owner=runtime.worker_id.hex())
                 runtime.states.fail(object_id, runtime.entries[object_id], error)
         self._reconstruction.lineage.has_unfinished = False
-        runtime.table.effects.append(ReviewLineage())
+        runtime.effects.append(ReviewLineage())
         runtime.flush()

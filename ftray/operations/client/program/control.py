@@ -26,7 +26,7 @@ class _ForwardedClient:
         self._runtime = runtime
 
     def _ask(self, method: str, callback: OnReply, **arguments: object) -> None:
-        self._runtime.proxy.request(callback, operations.ask_gcs, self._runtime.hooks, method, arguments)
+        self._runtime.proxy.request(callback, operations.ask_gcs, self._runtime.shell, method, arguments)
 
     def waits(self) -> bool:
         """The proxy may have commands of its own pending."""

@@ -17,23 +17,23 @@ from ftray.driver import joining
 from ftray.driver.job_outcome import job_failed
 from ftray.driver.output import OutputPrinter
 from ftray.exceptions import ClientDisconnectedError, FtrayError
+from ftray.features.core import Core, get_core, set_core
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.arguments import ClientArguments
 from ftray.operations.client.program.control import ClientControl
-from ftray.operations.client.program.objects import ClientCopies, ClientObjects
+from ftray.operations.client.program.objects import ClientObjects
 from ftray.operations.client.program.runtime import ClientRuntime
 from ftray.operations.client.program.streams import ClientStreams
 from ftray.operations.client.program.submission import ClientActors, ClientCanceller, ClientFunctions, ClientSubmitter
 from ftray.operations.client.transport import messages as m
 from ftray.operations.client.transport.dialling import Dialler
 from ftray.owner.references.table import Forgot
-from ftray.owner.shell.core import Core, get_core, set_core
+from ftray.owner.shell.owner import Parts
 from ftray.owner.shell.runtime import fork_guard, interrupts
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
-from ftray.owner.shell.submission.streams import StreamRecord
+from ftray.owner.tasks.streams import StreamRecord
 from ftray.worker import log_delivery
-from ftray.worker.assembly import add_submission
 
 log = logging.getLogger("ftray.worker")
 
@@ -43,13 +43,13 @@ ANSWER_WAIT_S = 5.0
 """How long a further `init` waits to hear of the session. It exceeds the pause between attempts to reconnect."""
 LEAVE_WAIT_S = 5.0
 """How long `shutdown` waits for a proxy that takes nothing more."""
+PARTS = Parts(ClientFunctions, ClientObjects, ClientStreams, ClientSubmitter, ClientActors, ClientCanceller)
 
 
 class ClientCore(Core):
     """A `Core` whose objects and tasks belong to a proxy on the cluster."""
 
     is_client = True
-    functions_type = ClientFunctions
     runtime: ClientRuntime
     objects: ClientObjects
     arguments: ClientArguments
@@ -58,20 +58,11 @@ class ClientCore(Core):
     streams: ClientStreams
 
     def __init__(self, dialler: Dialler, log_to_driver: bool) -> None:
-        runtime = ClientRuntime(dialler, self.fail_all)
+        runtime = ClientRuntime(self, dialler, self.fail_all)
         self.printer = OutputPrinter() if log_to_driver else None
-        super().__init__(runtime, ClientControl(runtime), ClientObjects, self.printer)
-        add_submission(
-            self,
-            streams_type=ClientStreams,
-            submitter_type=ClientSubmitter,
-            actors_type=ClientActors,
-            canceller_type=ClientCanceller,
-            copies_type=ClientCopies,
-        )
+        super().__init__(runtime, ClientControl(runtime), PARTS, self.printer)
         self.round_trip_us = dialler.round_trip_s * 1e6
         self.peers.absent = True
-        self.actors.submitter = self.submitter
         self.arguments = ClientArguments(self.objects)
         self._opened = Answer()
         self._ended = Answer()
@@ -131,7 +122,7 @@ class ClientCore(Core):
 
     # --- the session --------------------------------------------------------------------------------------------------
 
-    def begin(self, sock: Any, runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
+    def connect(self, sock: Any, runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
         """Starts the session on a connection to a new proxy, and describes that one's node. Raises FtrayError."""
         runtime = self.runtime
         runtime.proxy.channel.attach(sock)
@@ -160,9 +151,8 @@ class ClientCore(Core):
         runtime.namespace = opened.namespace
         runtime.node_id = runtime.proxy.dialler.node_id = bytes.fromhex(opened.node["node_id"])
         runtime.root_context = TaskContext(driver_prefix(opened.job_id, opened.worker_id), b"")
-        runtime.config = opened.config
+        self.adopt_config(opened.config)
         runtime.proxy.channel.stream.grace_ms = opened.config.client_grace_ms
-        self.submitter.adopt_config()
         self.gcs.set_endpoints(opened.node["gcs_endpoints"])
         self._opened.give(opened)
 

@@ -50,11 +50,29 @@ class _ClientCache(ValueCache):
         return object_id in self._runtime.entries
 
 
+class _ClientCopies(ObjectCopies):
+    """Leaves the option `copies` to the proxy."""
+
+    _runtime: ClientRuntime
+
+    @property
+    def is_supported(self) -> bool:
+        return True
+
+    def count_nodes(self) -> int:
+        self.nodes = self._runtime.proxy.call(operations.count_nodes, self._runtime.shell)
+        return self.nodes
+
+    def keep_put(self, object_id: bytes, count: int) -> None:
+        self._runtime.proxy.call(operations.keep_put, self._runtime.shell, object_id, count)
+
+
 class ClientObjects(ObjectAccess):
     """Methods run under the runtime's lock where those of the base class do."""
 
     runtime: ClientRuntime
     cache_type = _ClientCache
+    copies_type = _ClientCopies
 
     def __init__(self, *collaborators: Any) -> None:
         super().__init__(*collaborators)
@@ -251,21 +269,4 @@ class _ClientWaitWatch(WaitWatch):
 
         if pending and left_s > 0:
             patience_ms = int(left_s * 1000 / 2)  # The other half is for the round trip.
-            runtime.proxy.request(on_reply, operations.explain, runtime.hooks, pending, patience_ms)
-
-
-class ClientCopies(ObjectCopies):
-    """Leaves the option `copies` to the proxy."""
-
-    _runtime: ClientRuntime
-
-    @property
-    def is_supported(self) -> bool:
-        return True
-
-    def count_nodes(self) -> int:
-        self.nodes = self._runtime.proxy.call(operations.count_nodes, self._runtime.hooks)
-        return self.nodes
-
-    def keep_put(self, object_id: bytes, count: int) -> None:
-        self._runtime.proxy.call(operations.keep_put, self._runtime.hooks, object_id, count)
+            runtime.proxy.request(on_reply, operations.explain, runtime.shell, pending, patience_ms)

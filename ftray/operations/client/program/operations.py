@@ -13,9 +13,9 @@ from typing import Any
 from ftray.base.ids import return_id
 from ftray.base.wire.messages import ActorCreation
 from ftray.base.wire.wait_messages import ExplainWaits, WaitsExplained
+from ftray.features.core import Core
 from ftray.gcs.history.events import Event
 from ftray.gcs.state.commands import RegisterActor
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.submission.actor_creation import Deps
 
@@ -30,7 +30,7 @@ def ask_gcs(core: Core, method: str, arguments: dict[str, Any], callback: Callab
 
 def explain(core: Core, object_ids: list[bytes], patience_ms: int, callback: Callable[[list[str]], None]) -> None:
     """Says why each object is not ready."""
-    reasons = list(map(core.objects.describe, object_ids))
+    reasons = list(map(core.describe, object_ids))
 
     def on_reply(reply: WaitsExplained | None, payload: bytes) -> None:
         for index, lines in enumerate(reply.explanations if reply else ()):

@@ -7,6 +7,7 @@ its table stands for one local reference in the proxy, where all other counting 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from ftray.base.config import Config
 from ftray.base.wire.busy_poll import BusyPoller
@@ -15,10 +16,9 @@ from ftray.exceptions import ClientDisconnectedError
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.connection import ProxyConnection
 from ftray.operations.client.transport.dialling import Dialler
-from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import Entry, Forgot, ReferenceTable
 from ftray.owner.shell.runtime.current_directory import current_directory
-from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.runtime.state import Runtime, Shell
 
 
 class _Timers(Reactor):
@@ -66,20 +66,20 @@ class _ClientTable(ReferenceTable):
 
 
 class ClientRuntime(Runtime):
-    def __init__(self, dialler: Dialler, on_end: Callable[[Exception], None]) -> None:
-        super().__init__(Config(), b"", b"", is_driver=True)
+    shell: Any
+    """The `ClientCore`. As an argument of an operation, it stands for the proxy's core."""
+
+    def __init__(self, core: Shell, dialler: Dialler, on_end: Callable[[Exception], None]) -> None:
+        super().__init__(core, Config(), b"", b"", is_driver=True, table=_ClientTable(self))
         self.reactor = timers = _Timers(self.config, b"", b"", self.lock, "client", opened=False)
         self.directory.home = current_directory()
-        self.table = _ClientTable(self)
-        self.entries = self.table.entries
-        self.states = ObjectTable(self.entries)
         self.proxy = ProxyConnection(self, dialler, on_end)
         timers.busy_poller = BusyPoller(lambda timeout_s, most: [])
         timers.on_abandoned = self.proxy.channel.close
 
     def tell(self, operation: Callable[..., object], *arguments: object) -> None:
         """Has the proxy run one of `operations` with its core, in order."""
-        self.proxy.tell(operation, self.hooks, *arguments)
+        self.proxy.tell(operation, self.shell, *arguments)
 
     def check_open(self) -> None:
         if self.closed:

@@ -38,4 +38,4 @@ def connect(
     program = Program(command, namespace, log_to_driver, paths.first(), paths.current_folder(), grace_ms)
     sock = dialler.open(program, meanwhile=lambda: load("ftray.operations.client.program.core"))
     core = load("ftray.operations.client.program.core").ClientCore(dialler, log_to_driver)
-    return core, {**core.begin(sock, runtime_env), "client_address": address}
+    return core, {**core.connect(sock, runtime_env), "client_address": address}

@@ -9,8 +9,9 @@ from __future__ import annotations
 from ftray.base.ids import return_id
 from ftray.operations.client.program.runtime import ClientRuntime
 from ftray.operations.client.transport import messages as m
-from ftray.owner.shell.submission.streams import StreamManager, StreamRecord
+from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.streams import StreamRecord
 
 
 class ClientStreams(StreamManager):

@@ -168,7 +168,7 @@ class _ClientCreator(ActorCreator):
         check_size(runtime, len(creation.args))
         runtime.proxy.wait_for_room()
         arguments = creation, register, deps, holds, export is not None, captured
-        outcome = runtime.proxy.call(operations.create_actor, runtime.hooks, *arguments) if wait else None
+        outcome = runtime.proxy.call(operations.create_actor, runtime.shell, *arguments) if wait else None
         with runtime.lock:
             runtime.check_open()
             runtime.process_releases()
@@ -186,7 +186,6 @@ class ClientActors(ActorSubmitter):
     """Keeps what handles know of their actors. The proxy follows the actors' states."""
 
     _runtime: ClientRuntime
-    submitter: ClientSubmitter
 
     def __init__(self, *collaborators: Any) -> None:
         super().__init__(*collaborators)
@@ -194,10 +193,10 @@ class ClientActors(ActorSubmitter):
 
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
         task.actor = calls
-        self.submitter.submit(task, payload)
+        self._runtime.shell.submitter.submit(task, payload)
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
-        self._runtime.proxy.call(operations.kill_actor, self._runtime.hooks, actor_id, no_restart)
+        self._runtime.proxy.call(operations.kill_actor, self._runtime.shell, actor_id, no_restart)
         if no_restart and (calls := self.calls.get(actor_id)) is not None:
             calls.state = DEAD
 

@@ -15,11 +15,11 @@ from typing import Any, cast
 from ftray.base.serialization.codec import Serialized, deserialize, serialize
 from ftray.base.serialization.errors import error_payload
 from ftray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLimitExceeded
+from ftray.features.core import Core
 from ftray.operations.client.proxy.connection import ClientConnection
 from ftray.operations.client.proxy.results import Results
 from ftray.operations.client.proxy.submissions import Submissions
 from ftray.operations.client.transport import messages as m
-from ftray.owner.shell.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.unread_errors import Failure
 

@@ -31,8 +31,9 @@ from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.borrowing import value_of
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.waiting import Callback
-from ftray.owner.shell.submission.streams import StreamManager, StreamRecord
+from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.tasks.records import FunctionInfo
+from ftray.owner.tasks.streams import StreamRecord
 
 UNASKED_BYTES_MAX = 4 << 10
 """A value up to this size always goes with its report."""

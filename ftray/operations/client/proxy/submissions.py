@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from ftray.base import system
 from ftray.base.ids import HANDLE_INDEX, return_id, return_ids
 from ftray.base.wire.messages import DYNAMIC
+from ftray.features.core import Core
 from ftray.operations.client.proxy.results import Results
 from ftray.operations.client.transport import messages as m
-from ftray.owner.shell.core import Core
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.owner.tasks.dispatch import ClassQueue
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord

@@ -14,7 +14,7 @@ from copy import copy
 from functools import partial
 from pickle import loads
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.base import system
 from ftray.base.backoff import Backoff
@@ -66,11 +66,9 @@ from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
-from ftray.owner.tasks.kept_results import KeptResults
 
 if TYPE_CHECKING:
-    from ftray.owner.lineage.reconstruction import Reconstruction
-    from ftray.owner.lineage.uses import Uses
+    pass
 
 log = logging.getLogger("ftray.worker")
 
@@ -84,36 +82,13 @@ TRIES_MAX = 12
 """How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
 
 
-class LossHandler(Protocol):
-    """The owner's recovery of lost objects, as `ObjectAccess` uses it."""
-
-    def enable(self) -> None: ...
-
-    def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None: ...
-
-    def on_unused(self, object_id: bytes, value: Location) -> None: ...
-
-
 class ObjectAccess(StoreClient):
     """Implements `put`, `get` and `wait` over the reference table and the store."""
 
     cache_type: type[ValueCache] = ValueCache
-    recovery: LossHandler
-    reconstruction: Reconstruction
-    uses: Uses
-    kept: KeptResults
-    on_result_stored: Callable[[bytes, int, bytes], None]
-    describe: Callable[[bytes], str]
-    """Says why an object is not ready. These are set once the submission layer exists."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        gcs: GcsAccess,
-        peers: Peers,
-        callbacks: Callbacks,
-        block_in_task: Callable[[Waiter, float | None, Iterable[bytes] | None], bool] | None,
+        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, peers: Peers, callbacks: Callbacks
     ) -> None:
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
@@ -128,9 +103,9 @@ class ObjectAccess(StoreClient):
         self.resolving = peers.resolving
         self.sites: dict[bytes, str] | None = None
         """Where objects were created, for `ftray memory`; None unless `record_call_sites` is set."""
-        self._block_in_task = block_in_task
-        """How a worker blocks; None in a driver."""
-        self.watch = WaitWatch(runtime, raylet, lambda object_id: self.describe(object_id))
+        self.uses = self.reconstruction.uses
+        self.kept = runtime.state.kept_results
+        self.watch = WaitWatch(runtime, raylet, runtime.shell.describe)
         self.waits = self.watch.waits
         self.irreplaceable: set[bytes] = set()
         """The stored results of durable actors' calls. Like puts, they have no lineage."""
@@ -154,9 +129,9 @@ class ObjectAccess(StoreClient):
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
             if entry.owner is None:
-                self.on_result_stored(object_id, value.size, value.node_id)
+                self.runtime.state.policy.on_stored(object_id, value.size, value.node_id)
                 if value.node_id != self.runtime.node_id:
-                    self.recovery.enable()
+                    self.runtime.state.record_lineage()
                 if value.attempt:
                     self.reconstruction.moved.add(object_id)
             states.resolve(object_id, entry, Location(value.node_id, value.size, value.attempt, value.digest))
@@ -168,7 +143,17 @@ class ObjectAccess(StoreClient):
     def free_unwanted(self, object_id: bytes, value: Value) -> None:
         """Frees a value of a reply that its object does not take."""
         if value.kind == kinds.IN_STORE:
-            self.recovery.on_unused(object_id, Location.of(value))
+            self.free_unused(object_id, Location.of(value))
+
+    def free_unused(self, object_id: bytes, value: Location) -> None:
+        self.reconstruction.on_unused(object_id, value)
+        self.runtime.run_effects()
+
+    def recover(self, object_id: bytes, node_id: bytes, why: str) -> None:
+        """Starts the recovery of an owned object that cannot be read from this node."""
+        if not self.runtime.closed:  # A borrower may report it after the session's end.
+            self.reconstruction.on_unreadable(object_id, node_id, why)
+            self.runtime.run_effects()
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """An object owned here has no references left."""
@@ -264,7 +249,7 @@ class ObjectAccess(StoreClient):
         if runtime.closed:
             return  # Nothing would recover or fail it. A read raises the cause of the session's end instead.
         if entry.owner is None:
-            self.recovery.on_unreadable(object_id, entry.value.node_id, why)
+            self.recover(object_id, entry.value.node_id, why)
             return
         location = runtime.states.mark_lost(object_id, entry)
         self._peers.send(entry.owner, entry.owner_endpoint, ObjectsLost((object_id,), location.node_id, why))
@@ -410,10 +395,10 @@ class ObjectAccess(StoreClient):
 
         `object_ids` names them, or is None if they are known to be unfinished.
         """
-        if self._block_in_task is None:
+        if self.runtime.is_driver:
             return block(self.runtime.reactor, waiter, timeout_s)
         self.runtime.features.on_waiting(True)
-        return self._block_in_task(waiter, timeout_s, object_ids)
+        return self.runtime.features.block_task(waiter, timeout_s, object_ids)
 
     def remove_waiter(self, object_ids: list[bytes], waiter: Waiter) -> None:
         with self.runtime.lock:
@@ -800,13 +785,16 @@ class ObjectAccess(StoreClient):
                 entry = self.runtime.entries.get(ref._id)
                 if entry is None:
                     continue
-                if entry.state is PENDING and (task := self._peers.tasks.get(ref._id[:TASK_ID_BYTES])) is not None:
+                if (
+                    entry.state is PENDING
+                    and (task := self.runtime.state.tasks.by_id.get(ref._id[:TASK_ID_BYTES])) is not None
+                ):
                     task.is_error_handled = True
                 self.unread.on_read(entry)
 
     def submitted_s(self, object_id: bytes) -> float:
         """When this process submitted the unfinished task that returns the object. 0 if it has no such task."""
-        task = self._peers.tasks.get(object_id[:TASK_ID_BYTES])
+        task = self.runtime.state.tasks.by_id.get(object_id[:TASK_ID_BYTES])
         return 0.0 if task is None else task.created_s
 
     def on_await_failed(self, entry: Entry) -> None:

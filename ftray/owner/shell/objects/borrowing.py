@@ -6,7 +6,6 @@ borrower's state until the borrower dies, regardless of links.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -20,6 +19,7 @@ from ftray.base.wire.reactor import Link
 from ftray.owner.lineage.errors import not_taken_over
 from ftray.owner.references.objects import FAILED, INLINE, PENDING, location_of
 from ftray.owner.references.table import Entry
+from ftray.owner.references.types import AddBorrower, PinAtOwner, RemoveBorrower
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.runtime.state import Runtime
@@ -42,8 +42,6 @@ class Borrowing:
         self._table = runtime.table
         self._peers = peers
         self._objects = objects
-        self.tasks_at: Callable[[bytes], Iterable[TaskRecord]] = lambda worker_id: ()
-        """The tasks that this process has sent to a worker."""
         router = peers.router
         router.register_with_payload(m.ObjectResolved, self._on_resolved)
         router.register(m.BorrowersAdded, self._on_borrowers_added)
@@ -56,18 +54,18 @@ class Borrowing:
 
     # --- reference table effects -------------------------------------------------------------------------------------
 
-    def add_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        channel = self._peers.link_to(owner, endpoint)
+    def add_borrower(self, effect: AddBorrower) -> None:
+        self._table.on_message_taken()
+        channel = self._peers.link_to(effect.owner, effect.owner_endpoint)
         if channel is None:
-            self._objects.fail_objects_of(owner, endpoint)
+            self._objects.fail_objects_of(effect.owner, effect.owner_endpoint)
         else:
-            channel.ask(m.AddBorrowers(tuple(object_ids), self._runtime.detached))
+            channel.ask(m.AddBorrowers(tuple(effect.object_ids), self._runtime.detached))
 
-    def remove_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        self._peers.send(owner, endpoint, m.RemoveBorrowers(tuple(object_ids)))
-
-    def pin_at_owner(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        self._peers.send(owner, endpoint, m.PinForever(tuple(object_ids)))
+    def tell_owner(self, effect: RemoveBorrower | PinAtOwner) -> None:
+        self._table.on_message_taken()
+        kind = m.RemoveBorrowers if isinstance(effect, RemoveBorrower) else m.PinForever
+        self._peers.send(effect.owner, effect.owner_endpoint, kind(tuple(effect.object_ids)))
 
     def ack_returns(self, token: Any) -> None:
         worker_id, endpoint, task_id, attempt, index = token
@@ -118,7 +116,7 @@ class Borrowing:
 
     def _on_objects_lost(self, link: Link, message: m.ObjectsLost) -> None:
         for object_id in message.object_ids:
-            self._objects.recovery.on_unreadable(object_id, message.node_id, message.why)
+            self._objects.recover(object_id, message.node_id, message.why)
 
     def _on_returns_held(self, link: Link, message: m.ReturnsHeld) -> None:
         release = self._table.decline if message.declined else self._table.handed_off
@@ -156,13 +154,13 @@ class Borrowing:
         uses = self._objects.uses
         if object_id[:TASK_ID_BYTES] not in uses.tasks:
             return []
-        return uses.readers_among(object_id, self.tasks_at(link.peer.worker_id))
+        return uses.readers_among(object_id, self._peers.tasks_at(link.peer.worker_id))
 
     def _recover_if_unseen(self, object_id: bytes) -> None:
         """A value counts as seen once its location is sent. So one that is known to be lost is not sent."""
         missing = self._objects.reconstruction.stranded.get(object_id)
         if missing is not None and object_id[:TASK_ID_BYTES] in self._objects.uses.tasks:
-            self._objects.recovery.on_unreadable(object_id, missing.location.node_id, missing.why)
+            self._objects.recover(object_id, missing.location.node_id, missing.why)
 
     def _answer(self, link: Link, is_for_task: bool, object_id: bytes, entry: Entry) -> None:
         if entry.state is PENDING:

@@ -28,7 +28,7 @@ from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.held_results import Holds
 
 if TYPE_CHECKING:
-    from ftray.owner.lineage.reconstruction import Reconstruction
+    pass
 
 log = logging.getLogger("ftray.worker")
 
@@ -61,25 +61,18 @@ class ObjectCopies:
     """`done` callbacks run exactly once, under the lock: when the copies exist or cannot be made now, or the object is
     freed. They may run at once. `send_frees` sends the frees that are batched."""
 
-    def __init__(
-        self, runtime: Runtime, raylet: RayletClient, reconstruction: Reconstruction, send_frees: Callable[[], None]
-    ) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, send_frees: Callable[[], None]) -> None:
         self._send_frees = send_frees
         self._runtime = runtime
         self._raylet = raylet
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self.kept: dict[bytes, Kept] = {}
         """The declared copies, by value id."""
         self.later_values = LaterValues()
         self.nodes = 0
         """At least so many nodes can take copies, as far as this process knows."""
-        self.on_changed: Callable[[bytes], None] | None = None
-        """Called with an object whose copies are on other nodes than before."""
-        self.on_safe: Callable[[bytes], None] | None = None
-        """Called with an object that has a copy on a stable node."""
         self._warned_of_spares = False
         self._requests = itertools.count(1)
-        raylet.router.register(CopiesKept, self._on_report)
 
     @property
     def is_supported(self) -> bool:
@@ -213,22 +206,22 @@ class ObjectCopies:
 
     # --- events ------------------------------------------------------------------------------------------------------
 
-    def _on_report(self, message: CopiesKept) -> None:
+    def on_report(self, message: CopiesKept, on_safe: Callable[[bytes], None]) -> None:
+        """Applies the node's report. `on_safe` is called with an object that has a copy on a stable node."""
         kept = self.kept.get(message.object_id)
         if kept is None or kept.request != message.request:
             return
-        before, kept.nodes, kept.is_safe = kept.nodes, message.nodes, message.is_safe
+        kept.nodes = message.nodes
+        kept.is_safe = message.is_safe
         object_id = object_id_of(message.object_id)
         if self.of(object_id) is kept:
             self._follow(object_id, kept)
-        if self.on_changed is not None and kept.nodes != before:
-            self.on_changed(object_id)
         if message.settled and kept.waiters:
             kept.missing = message.missing
             kept.timed_out = message.timed_out
             _wake(kept)
-        if kept.is_safe and self.on_safe is not None:
-            self.on_safe(object_id)
+        if kept.is_safe:
+            on_safe(object_id)
         self._runtime.flush()
 
     def _follow(self, object_id: bytes, kept: Kept) -> None:

@@ -140,7 +140,7 @@ class ObjectRef(Generic[R_co]):
             with runtime.lock:
                 if (entry := runtime.entries.get(id_bytes)) is not None and entry.local:
                     entry.local += 1
-                    return ObjectRef(id_bytes, runtime.hooks.objects)
+                    return ObjectRef(id_bytes, runtime.shell.objects)
         return ObjectRef(id_bytes, _NO_SESSION)
 
     def __hash__(self) -> int:

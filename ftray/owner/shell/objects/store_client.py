@@ -19,7 +19,6 @@ message per `put`, and a request per `get` of an object put here).
 from __future__ import annotations
 
 import mmap
-from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -95,12 +94,13 @@ class ArgumentsPendingError(Exception):
 class StoreClient:
     """Writes, pins, reads and frees objects in the node's store."""
 
-    copies: ObjectCopies
-    """Set once the submission layer exists."""
+    copies_type = ObjectCopies
 
     def __init__(self, runtime: Runtime, raylet: RayletClient) -> None:
         self.runtime = runtime
         self._raylet = raylet
+        self.reconstruction = runtime.state.reconstruction
+        self.copies = self.copies_type(runtime, raylet, self.send_frees)
         self.arena: Arena | None = None
         self._idle_bytes_max = self._freed_bytes_max = 0
         self.pins: dict[bytes, Pin] = {}
@@ -115,10 +115,6 @@ class StoreClient:
         self.asked: dict[int, tuple[bytes, ...]] = {}
         """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
         self.idle_pins = IdlePins()
-        self.upcoming: Callable[[], Iterable[bytes]] = tuple
-        """In a worker: the arguments of queued tasks that are in this node's store."""
-        self.on_read: Callable[[list[bytes]], None] | None = None
-        """Set while owned objects are lost. It gets the objects of each successful read, not under the lock."""
         self._loan: LentSpace | None = None
         self._loan_in_use = False
         self._used_share = 0.0
@@ -442,12 +438,17 @@ class StoreClient:
                 with runtime.lock:
                     self._raylet.send(m.ReleaseObjects(tuple(files)))
                     runtime.reactor.flush_dirty()
-        if (on_read := self.on_read) is not None:
-            on_read(object_ids)
+        if self.reconstruction.watches_reads:
+            self._report_read(object_ids)
         return [
             self.open_view(value_id, pin) if pin is not None else copies[value_id]
             for value_id, pin in zip(value_ids, pins, strict=True)
         ]
+
+    def _report_read(self, object_ids: list[bytes]) -> None:
+        with self.runtime.lock:
+            if not self.runtime.closed and self.reconstruction.on_read(object_ids):
+                self.runtime.flush()
 
     def _values_of(self, object_ids: list[bytes]) -> tuple[list[bytes], dict[bytes, tuple[Entry, Location]]]:
         """The ids of the objects' current values, and where the remote ones are. Raises UnreadableError."""
@@ -488,9 +489,8 @@ class StoreClient:
             if None not in found:
                 return found, files
             self._send_releases()
-            ahead = (
-                tuple(x for x in self.upcoming() if x not in self.pins and x not in self.idle_pins) if arguments else ()
-            )
+            upcoming = runtime.features.upcoming_arguments() if arguments else ()
+            ahead = tuple(x for x in upcoming if x not in self.pins and x not in self.idle_pins)
         wanted = tuple(dict.fromkeys(x for x, pin in zip(value_ids, found, strict=True) if pin is None))
         elsewhere = {index: self.locate(*remote[x]) for index, x in enumerate(wanted) if x in remote} if remote else {}
         self.asked[id(wanted)] = wanted

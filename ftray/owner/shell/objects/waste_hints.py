@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from traceback import walk_stack
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -113,8 +113,6 @@ class WasteHints:
         """Whether calls are to be timed, because an earlier one has had a large argument."""
         self.suspects: dict[bytes, tuple[Argument, Streak]] = {}
         """The stored argument, if any, whose streak is judged when it is freed."""
-        self.user_function: Callable[[PushTask | PushActorTask], str] = lambda call: ""
-        """In a worker: the name of a call's function, or '' for one of `LIBRARIES`."""
         peers.serve(WasteFound, self._on_found)
 
     def on_loaded(
@@ -123,7 +121,7 @@ class WasteHints:
         """A stored object has been deserialised: as an argument of `call`, or else for `get`."""
         if (streak := self._add(object_id, duration_s)) is None:
             return
-        name = _user_caller() if call is None else self.user_function(call)
+        name = _user_caller() if call is None else self._runtime.features.user_function(call)
         share = streak.share(streak.last_s)
         with self._runtime.lock:
             self._streaks.restart(object_id)

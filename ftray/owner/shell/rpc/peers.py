@@ -8,7 +8,7 @@ link starts by resending possibly lost messages (`owner/references/outbox.py`) a
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -88,10 +88,8 @@ class Peers:
         """Owner -> objects requested from it and not yet answered."""
         self.absent = False
         """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
-        self.tasks: Mapping[bytes, TaskRecord] = {}
-        """The unfinished tasks that this process owns."""
-        self.on_awaited: Callable[[TaskRecord], None] = lambda task: None
-        """Another process is about to block for one of them."""
+        self.task_channels: dict[bytes, Link] = {}
+        """The open task channel to each leased worker, which is reused across leases."""
         self._pending: PendingRequests[bytes | None] = PendingRequests()
         self._served: dict[str, tuple[type[PeerQuery], Callable[[m.PeerHello, Any, Reply], object]]] = {}
         self.router = router = Router[Link]("a peer")
@@ -102,12 +100,13 @@ class Peers:
         self.serve(Barrier, lambda peer, query, reply: reply(b""))
 
     def _on_ping(self, link: Link, ping: m.PeerPing) -> None:
-        task = self.tasks.get(ping.object_id[:TASK_ID_BYTES])
+        task = self._runtime.state.tasks.by_id.get(ping.object_id[:TASK_ID_BYTES])
         running = task is not None and task.state is SENT
         if task is not None and running and task.actor is None:
             running = not any(lease.blocked and task.task_id in lease.inflight for lease in task.cls.leases.values())
         if task is not None and not running:
-            self.on_awaited(task)
+            self._runtime.state.policy.order.on_awaited(task)
+            self._runtime.dispatch()
         link.send(m.PeerPong(ping.number, running))
 
     def hello(self) -> m.PeerHello:
@@ -143,6 +142,11 @@ class Peers:
             if link is not None:
                 link.handler = None
                 link.close("this process exits, and a successor replaces it")
+
+    def tasks_at(self, worker_id: bytes) -> Iterable[TaskRecord]:
+        """The attempts that are in flight to a worker."""
+        link = self.task_channels.get(worker_id)
+        return link.tag.inflight.values() if link is not None and link.tag is not None else ()
 
     def processes_on(self, node_id: bytes) -> set[bytes]:
         """The processes of a node with which this one has a link."""
@@ -294,7 +298,7 @@ class Peers:
             raise ProtocolError(f"{type(message).__name__} does not travel in this direction")
         else:
             self.router.dispatch(message, payload, link)
-            if runtime.table.effects:
+            if runtime.effects:
                 runtime.run_effects()
 
     def _on_first_message(self, link: Link, message: Message) -> None:

@@ -25,7 +25,7 @@ def _in_child() -> None:
     if runtime is not None:
         forked = runtime.closed = True
         runtime.reactor.abandon()
-        runtime.hooks.on_fork()
+        runtime.shell.on_fork()
 
 
 def end_child(error: BaseException | None = None) -> NoReturn:

@@ -1,6 +1,6 @@
-"""The state that all components of a driver or worker share: identity, settings, lock, reactor and reference table.
+"""What all components of an owner's shell share: identity, settings, lock, reactor, features and `OwnerState`.
 
-Role: shell. `Runtime` refers to no component. It reaches the layers above only through `RuntimeHooks`.
+Role: shell. `Runtime` refers to no component. A component reaches those above it only through effects and `Shell`.
 
 Rules: no code blocks, calls user code or serialises under `lock`. Each entry from a user thread begins with
 `process_releases` and ends with `flush`. Finalisers only append to `released` and `unviewed`.
@@ -21,11 +21,11 @@ from ftray.base.wire.internal_errors import end_worker, log_error
 from ftray.base.wire.reactor import Reactor
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.owner.features import Features, Resume
-from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 from ftray.owner.shell.runtime.current_directory import CurrentDirectory, current_directory
 from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.state import OwnerState
 
 if TYPE_CHECKING:
     from ftray.base.wire.background import BackgroundLoop
@@ -35,11 +35,17 @@ IDLE_TICK_MS = Backoff(100.0, 800.0)
 CLOSED_CHECK_S = 0.5
 
 
-class RuntimeHooks(Protocol):
-    """The work that `Runtime` delegates to the components. All of it runs under the lock."""
+class Shell(Protocol):
+    """What components need from the `Owner` that has built them. All of it runs under the lock unless noted."""
 
     def run_effects(self) -> None:
-        """Carries out the effects that the reference table has queued."""
+        """Carries out the queued effects. Inside an effect, it leaves them to the running loop."""
+
+    def describe(self, object_id: bytes) -> str:
+        """Says why an object is not ready."""
+
+    def lacks_machines(self) -> bool:
+        """Whether a task, an actor or a placement group fits no live node."""
 
     def drop_views(self) -> None:
         """Unpins the stored objects in `Runtime.unviewed`."""
@@ -60,12 +66,20 @@ class RuntimeHooks(Protocol):
 class Runtime:
     """The shared state of one driver or worker. It has no identity and no descriptors until `begin`."""
 
-    hooks: RuntimeHooks
     worker_id: bytes
     """Identifies the process in the cluster."""
     endpoint: str
 
-    def __init__(self, config: Config, token: bytes, cluster_id: bytes, is_driver: bool, tls_dir: str = "") -> None:
+    def __init__(
+        self,
+        shell: Shell,
+        config: Config,
+        token: bytes,
+        cluster_id: bytes,
+        is_driver: bool,
+        tls_dir: str = "",
+        table: ReferenceTable | None = None,
+    ) -> None:
         self.config = config
         self.cluster_id = cluster_id
         self.is_driver = is_driver
@@ -76,9 +90,14 @@ class Runtime:
         public API call checks this to avoid a self-deadlock."""
         name, policy = ("driver", log_error) if is_driver else ("worker", end_worker)
         self.reactor = Reactor(config, token, cluster_id, self.lock, name, tls_dir, opened=False, policy=policy)
-        self.table = ReferenceTable(b"")
+        self.shell = shell
+        self.run_effects = shell.run_effects
+        self.features = Features()
+        self.table = table or ReferenceTable(b"")
+        self.state = OwnerState(config, self.table, self.features)
+        self.effects = self.state.effects
         self.entries = self.table.entries
-        self.states = ObjectTable(self.entries)
+        self.states = self.state.objects
         self.released: deque[bytes] = deque()
         self.unviewed: deque[bytes] = deque()
         self.awaiting: dict[Callable[[], None], tuple[bytes, TaskContext]] = {}
@@ -93,7 +112,6 @@ class Runtime:
         self.root_context = TaskContext(b"", b"")
         self.actor_place = b""
         """The placement group of the actor hosted here."""
-        self.features = Features()
         self.is_successor = False
         """This process has replaced an owner that has exited or crashed."""
         self.is_leaving = False
@@ -139,19 +157,21 @@ class Runtime:
         if self.released:
             self.table.remove_locals(self.released)
         if self.unviewed:
-            self.hooks.drop_views()
-        if self.table.effects:
-            self.hooks.run_effects()
+            self.shell.drop_views()
+        if self.effects:
+            self.run_effects()
 
-    def run_effects(self) -> None:
-        """Carries out what the reference table decided, under the lock."""
-        self.hooks.run_effects()
+    def dispatch(self) -> None:
+        """Ends an event that may have changed which tasks can start, under the lock."""
+        self.state.settle()
+        if self.effects:
+            self.run_effects()
 
     def flush(self) -> None:
         """Runs effects and flushes queued messages, under the lock."""
-        if self.table.effects:
-            self.hooks.run_effects()
-        self.hooks.send_demands()
+        if self.effects:
+            self.run_effects()
+        self.shell.send_demands()
         if self.reactor.dirty:
             self.reactor.flush_dirty()
 
@@ -179,12 +199,12 @@ class Runtime:
     def _tick(self) -> None:
         self.ticking = False
         self.process_releases()
-        busy = self.hooks.tick()
+        busy = self.shell.tick()
         self.flush()
         if busy:
             self._idle_ms = IDLE_TICK_MS.first
             self.tick_soon()
-        elif (self.entries or self.hooks.awaits_finalisers()) and not self.closed:
+        elif (self.entries or self.shell.awaits_finalisers()) and not self.closed:
             # What remains is only what user code may release silently: poll with backoff.
             self.ticking = True
             self.reactor.call_later(self._idle_ms, self._tick)

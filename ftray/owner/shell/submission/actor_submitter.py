@@ -295,7 +295,7 @@ class ActorSubmitter:
                     self.pump(calls)
             if runtime.released:  # last, while the actor is already busy
                 runtime.process_releases()
-            if runtime.table.effects or self._objects.resolving:
+            if runtime.effects or self._objects.resolving:
                 runtime.flush()
 
     def _fail_if_parked(self, calls: ActorCalls, task: TaskRecord, record: ActorRecord | None) -> None:
@@ -444,15 +444,17 @@ class ActorSubmitter:
             costs.on_retried(calls.site, task, task.attempt - 1, bytes(payload), message.work_us)
             if task.options.retry_delay_s:
                 calls.waiting[task.task_id] = task
-                self._tasks.pause_for(task, next_delay_s(task) * 1000.0, AWAITS_RETRY, self._retry)
+                self._runtime.state.retries.pause(task, next_delay_s(task) * 1000.0, AWAITS_RETRY)
+                self._runtime.run_effects()
             else:
-                self._retry(task)
+                self.retry(task)
         else:
             costs.add(None if message.cancelled else work, useful=not task.rerun)
             task.last_run = (calls.site, message.work_us)
             self._tasks.fail(task, bytes(payload))
 
-    def _retry(self, task: TaskRecord) -> None:
+    def retry(self, task: TaskRecord) -> None:
+        """Queues a call again that has raised."""
         calls: ActorCalls = task.actor
         calls.waiting.pop(task.task_id, None)
         if calls.durable is not None:

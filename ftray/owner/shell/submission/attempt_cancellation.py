@@ -18,7 +18,10 @@ from ftray.base.wire.messages import CancelTask, KillWorker
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
+from ftray.owner.tasks.effects import (
+    CancelAttempt,
+)
 from ftray.owner.tasks.records import TaskRecord
 
 FORCE_MS = 250.0
@@ -28,11 +31,11 @@ FORCE_OWNER_MS = 2_000.0
 
 
 class AttemptCanceller:
-    def __init__(self, runtime: Runtime, raylet: RayletClient, peers: Peers, dispatcher: TaskDispatcher) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, peers: Peers) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._peers = peers
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self.forced: dict[int, set[bytes]] = {}
         """Leases that are ending -> tasks that were cancelled there with force."""
 
@@ -44,6 +47,9 @@ class AttemptCanceller:
         self.send(lease.worker_id, lease.endpoint, CancelTask(task.task_id, force, recursive, task.attempt, stale))
         if force:
             self._force(lease, task)
+
+    def cancel_stale(self, effect: CancelAttempt) -> None:
+        self.cancel(effect.lease, effect.attempt, effect.force, effect.recursive, stale=True)
 
     def send(self, worker_id: bytes, endpoint: str, message: CancelTask) -> None:
         link = self._peers.link_to(worker_id, endpoint)

@@ -23,7 +23,6 @@ from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.attempt_cancellation import AttemptCanceller
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import QUEUED, RACING, SENT, THROTTLED
@@ -44,7 +43,6 @@ class TaskCanceller:
         peers: Peers,
         tasks: TaskManager,
         attempts: AttemptCanceller,
-        submitter: TaskSubmitter,
         actors: ActorSubmitter,
         recovery: Recovery,
         gcs: GcsAccess,
@@ -53,7 +51,7 @@ class TaskCanceller:
         self._peers = peers
         self._tasks = tasks
         self._attempts = attempts
-        self._submitter = submitter
+        self._dispatcher = runtime.state.dispatcher
         self._actors = actors
         self._recovery = recovery
         self._gcs = gcs
@@ -88,7 +86,7 @@ class TaskCanceller:
 
     def _may_be_running(self, object_id: bytes, entry: Entry) -> bool:
         """Whether an object's task may still run: a generator may already have yielded the object."""
-        return entry.state is PENDING or object_id[:TASK_ID_BYTES] in self._tasks.partial
+        return entry.state is PENDING or object_id[:TASK_ID_BYTES] in self._tasks.table.partial
 
     def cancel_task(self, task_id: bytes, force: bool, recursive: bool) -> None:
         """Cancels a task submitted here, if it has not ended. Raises ValueError for force on an actor call."""
@@ -98,7 +96,7 @@ class TaskCanceller:
         if force and task.actor is not None:
             raise forced_call_error(task.function.name)
         self._cancel(task, force, recursive)
-        self._submitter.dispatch()
+        self._runtime.dispatch()
 
     def on_cancel_object(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
@@ -110,7 +108,7 @@ class TaskCanceller:
             is_orphaned = self._runtime.is_successor and task.state is not SENT
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, message.force and task.actor is None, message.recursive)
-            self._submitter.dispatch()
+            self._runtime.dispatch()
         else:
             task = self._recovery.on_cancelled(message.object_id)
             is_orphaned = True
@@ -140,7 +138,7 @@ class TaskCanceller:
             if self.find(task.task_id) is task:  # else the cancellation of another has ended it
                 self._cancel(task, force and task.actor is None, True)
         if found:
-            self._submitter.dispatch()
+            self._runtime.dispatch()
 
     def _find_under(self, prefixes: tuple[bytes, ...]) -> list[TaskRecord]:
         """Unfinished tasks with one of these id prefixes. Those that may be running come first. Of the others the
@@ -159,7 +157,7 @@ class TaskCanceller:
         features = self._runtime.features
         features.before_cancel(task)
         if task.state is RACING:
-            self._tasks.backups.keep_one(task, force, recursive)
+            self._runtime.state.backups.keep_one(task, force, recursive)
         if task.state is SENT:
             self._cancel_attempt(task, task.actor, force, recursive)
         else:
@@ -171,7 +169,7 @@ class TaskCanceller:
         if calls is not None:
             calls.take_out(task)
         elif task.state in (QUEUED, THROTTLED):
-            self._submitter.dispatcher.cancel_queued(task)
+            self._dispatcher.cancel_queued(task)
         task.cancelled = True
         self._tasks.fail(task, None)
         if calls is not None:
@@ -180,7 +178,7 @@ class TaskCanceller:
     def _cancel_attempt(self, task: TaskRecord, calls: ActorCalls | None, force: bool, recursive: bool) -> None:
         task.cancelled = True
         if calls is None:
-            lease = self._submitter.dispatcher.lease_of(task)
+            lease = self._dispatcher.lease_of(task)
             assert lease is not None
             self._attempts.cancel(lease, task, force, recursive)
         elif calls.link is not None:

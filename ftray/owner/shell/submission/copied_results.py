@@ -17,7 +17,7 @@ from ftray.base.wire.messages import Message, TaskDone, TaskFailed, TaskReturns,
 from ftray.owner.references.objects import PENDING, Location
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.held_results import HeldResults
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.streams import item_id
@@ -43,11 +43,11 @@ def _stored(task: TaskRecord, message: Message | None) -> Iterator[tuple[bytes, 
 
 
 class CopiedResults:
-    def __init__(self, runtime: Runtime, store: ObjectAccess, dispatcher: TaskDispatcher) -> None:
+    def __init__(self, runtime: Runtime, store: ObjectAccess) -> None:
         self._runtime = runtime
         self._store = store
         self._copies = store.copies
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self._held: HeldResults[Lease, _Event] = HeldResults(self._deliver)
         self.leases = self._held.queues
         """The leases with held results."""
@@ -83,7 +83,7 @@ class CopiedResults:
         for event in self._held.drop(lease):
             if (task := _copied_task(lease, event.message)) is not None:
                 for object_id, location in _stored(task, event.message):
-                    self._store.recovery.on_unused(object_id, location)
+                    self._store.free_unused(object_id, location)
 
     def _is_expected(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the object will probably take this value. A stream's items have no entries before they arrive."""

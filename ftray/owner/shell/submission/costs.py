@@ -23,7 +23,7 @@ from ftray.gcs.history.events import NAME_CHARS_MAX, clip
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.tasks.actor_calls import ActorCalls
 from ftray.owner.tasks.costs import CostLedger, Place, Work
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
 
 WAIT_REPORT_MS = 1_000.0
@@ -35,18 +35,15 @@ def _is_wanted(attempt: TaskRecord) -> bool:
 
 
 class OwnerCosts:
-    """The cost accounting of one owner. Its callbacks are set when their components are built."""
+    """The cost accounting of one owner. `count_finished` adds the attempts that have succeeded since its last call to
+    the ledger."""
 
-    def __init__(self, runtime: Runtime, dispatcher: TaskDispatcher) -> None:
+    def __init__(self, runtime: Runtime, report_soon: Callable[[], None], count_finished: Callable[[], None]) -> None:
         self._runtime = runtime
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self.ledger = CostLedger()
-        self.report_soon: Callable[[], None] = lambda: None
-        self.count_finished: Callable[[], None] = lambda: None
-        """Adds the attempts that have succeeded since the last call to the ledger."""
-        self.hand_over: Callable[[], None] = lambda: None
-        """Sends a worker's nested time to the owner of its running task."""
-        self.lacks_machines: Callable[[], bool] = lambda: False
+        self.report_soon = report_soon
+        self.count_finished = count_finished
         self.saw_loss = False
         """Whether this owner has warned of a lost node."""
         self._suspect_since_ms: dict[bytes, float] = {}
@@ -183,7 +180,7 @@ class OwnerCosts:
 
     def review_wait(self, since_s: float | None = None) -> None:
         """`lacks_machines` may have changed, now or at `since_s`."""
-        if self.lacks_machines() == (self._waiting_since_s is not None):
+        if self._runtime.shell.lacks_machines() == (self._waiting_since_s is not None):
             return
         if self._waiting_since_s is not None:
             self._waits.append((self._waiting_since_s, system.wall_time()))
@@ -210,7 +207,7 @@ class OwnerCosts:
     def take(self) -> tuple[int, int, list[tuple[float, float]]]:
         """The last fields of a `TaskReport`."""
         self.count_finished()
-        self.hand_over()
+        self._runtime.features.before_cost_report()
         if self.ledger.attempts:
             self.ledger.prune()
         waits, self._waits = self._waits, []

@@ -18,7 +18,6 @@ from ftray.base.wire.frames import PREFIX
 from ftray.base.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.base.wire.metrics import RETRIES
 from ftray.base.wire.task_messages import PushTask
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.owner.references.table import Entry
 from ftray.owner.shell.objects.access import ObjectAccess
@@ -28,7 +27,6 @@ from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.tasks.pipelines import BARRIER_ARGUMENTS
-from ftray.owner.tasks.policy import OwnerPolicy
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import WAITING
 
@@ -79,23 +77,15 @@ class DependencyWaiter:
 
 
 class DependencyResolver:
-    def __init__(
-        self,
-        runtime: Runtime,
-        objects: ObjectAccess,
-        tasks: TaskManager,
-        reconstruction: Reconstruction,
-        recovery: Recovery,
-        policy: OwnerPolicy,
-    ) -> None:
+    def __init__(self, runtime: Runtime, objects: ObjectAccess, tasks: TaskManager, recovery: Recovery) -> None:
         self._runtime = runtime
         self._objects = objects
         self._tasks = tasks
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self._recovery = recovery
-        self._uses = reconstruction.uses
+        self._uses = runtime.state.reconstruction.uses
         self.entries = runtime.entries
-        self.policy = policy
+        self.policy = runtime.state.policy
         self._arguments_in_turn = 0
         self._postponed: deque[DependencyWaiter] = deque()
 

@@ -8,22 +8,20 @@ GCS, named after that node, lets them have their trials one at a time.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
 from functools import partial
 
 from msgspec import Struct
 
 from ftray.base import fatal_work
-from ftray.base.fatal_work import Loss, Losses, NodeDeaths
+from ftray.base.fatal_work import Loss, Losses
 from ftray.base.wire.node_messages import NodeRemoved
 from ftray.exceptions import NodeDiedError, WorkerCrashedError, also
 from ftray.owner.shell.rpc.cluster_lock import ClusterLock
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import Retries
 from ftray.owner.tasks.states import ENDED, PAUSED
 
 REVIEW_MS = 2 * fatal_work.TOGETHER_MS
@@ -61,24 +59,14 @@ class _Candidate(Struct, eq=False):
 
 
 class FatalTasks:
-    def __init__(
-        self,
-        runtime: Runtime,
-        gcs: GcsAccess,
-        dispatcher: TaskDispatcher,
-        retries: Retries,
-        tasks: TaskManager,
-        dispatch: Callable[[], None],
-    ) -> None:
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, tasks: TaskManager) -> None:
         self._runtime = runtime
         self._gcs = gcs
-        self._dispatcher = dispatcher
-        self._retries = retries
+        self._dispatcher = runtime.state.dispatcher
+        self._retries = runtime.state.retries
         self._tasks = tasks
-        self._dispatch = dispatch
-        self._deaths = NodeDeaths()
+        self._deaths = runtime.state.node_deaths
         self._candidates: dict[TaskRecord, _Candidate] = {}
-        tasks.backups.may_be_fatal = self.may_be_fatal
 
     def on_node_dead(self, message: NodeRemoved) -> None:
         now_ms = self._runtime.reactor.now_ms()
@@ -92,13 +80,6 @@ class FatalTasks:
             task.losses = task.losses or Losses()
             self._deaths.on_loss(task.losses, loss)
 
-    def may_be_fatal(self, task: TaskRecord, unconfirmed: int) -> bool:
-        """Whether a task's next attempt has to be a trial, if `unconfirmed` more of its nodes turn out to be dead."""
-        if task.node_retries_left is None:
-            return False
-        limit = self._runtime.config.fatal_node_losses
-        return self._deaths.evidence(task.losses or Losses(), limit, unconfirmed + 1) is not None
-
     def holds_back(self, task: TaskRecord) -> bool:
         """The task has just lost its node. Returns whether its retry is decided here."""
         losses = task.losses
@@ -107,7 +88,9 @@ class FatalTasks:
         self._spare_own_node(task, losses)
         if (candidate := self._candidates.get(task)) is not None:
             self._advance(candidate)
-        elif self.may_be_fatal(task, 1 if self._deaths.time_of_death(losses.attempts[-1]) is None else 0):
+        elif self._runtime.state.may_be_fatal(
+            task, 1 if self._deaths.time_of_death(losses.attempts[-1]) is None else 0
+        ):
             candidate = self._candidates[task] = _Candidate(task, losses, self._runtime.reactor.now_ms())
             self._runtime.reactor.call_later(REVIEW_MS, partial(self._review, candidate))
         else:
@@ -186,7 +169,7 @@ class FatalTasks:
             return
         if self._retries.on_node_lost([task]):  # It is a generator whose reader has left meanwhile.
             self._tasks.fail(task, WorkerCrashedError(f"the node that ran {task.function.name} was lost"))
-        self._dispatch()
+        self._runtime.dispatch()
         self._runtime.tick_soon()
 
     def _advance(self, candidate: _Candidate) -> None:

@@ -23,7 +23,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Protocol
 
 import msgspec
 
@@ -32,21 +31,14 @@ from ftray.base.wire.frames import FrameDecoder
 from ftray.base.wire.messages import Message, TaskDone, TaskReturns, decode
 from ftray.base.wire.reactor import Link
 from ftray.exceptions import ProtocolError
+from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 
 STUCK_TICKS = 10
 """A lease is fenced if tasks still wait behind one that has run for this many ticks, despite their recall."""
 STUCK_TICKS_MAX = STUCK_TICKS << 10
-
-
-class Submitter(Protocol):
-    channels: dict[bytes, Link]
-    dispatcher: TaskDispatcher
-
-    def push(self) -> None: ...
-    def dispatch(self) -> None: ...
 
 
 def _replies_in(frames: bytes) -> Iterator[tuple[TaskDone | TaskReturns, bytes | bytearray]]:
@@ -65,14 +57,14 @@ class Fences:
         self,
         runtime: Runtime,
         raylet: RayletClient,
-        submitter: Submitter,
+        peers: Peers,
         on_reply: Callable[[Link, Message, bytes | bytearray], None],
     ) -> None:
         self._on_reply = on_reply
         self._runtime = runtime
         self._raylet = raylet
-        self._submitter = submitter
-        self._dispatcher = submitter.dispatcher
+        self._channels = peers.task_channels
+        self._dispatcher = runtime.state.dispatcher
         self._stuck_ticks = STUCK_TICKS
         self._stuck: set[Lease] = set()
         """Stuck leases whose raylets have yet to answer."""
@@ -150,14 +142,13 @@ class Fences:
             self._apply(lease, message.started, replies)
 
     def _apply(self, lease: Lease, started: int, replies: bytes) -> None:
-        submitter = self._submitter
-        submitter.push()  # Each task in flight must have its number.
+        self._runtime.run_effects()  # Each task in flight must have its number.
         if self._runtime.close_reason or lease.lease_id not in self._dispatcher.leases:
             return
         if lease.started is None and lease.link is not None:
             self._fenced.append(lease)
-            if submitter.channels.get(lease.worker_id) is lease.link:
-                del submitter.channels[lease.worker_id]
+            if self._channels.get(lease.worker_id) is lease.link:
+                del self._channels[lease.worker_id]
         lease.started = started
         self._dispatcher.close(lease)
         unstarted = [task_id for task_id, task in lease.inflight.items() if task.push_number > started]
@@ -165,5 +156,5 @@ class Fences:
         for reply, payload in _replies_in(bytes(replies)):
             if reply.task_id in lease.inflight:
                 self._on_reply(lease.link, reply, payload)
-        submitter.dispatch()
+        self._runtime.dispatch()
         self._runtime.flush()

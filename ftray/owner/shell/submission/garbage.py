@@ -30,8 +30,6 @@ from ftray.owner.shell.runtime.errands import Errand
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
-from ftray.owner.shell.submission.streams import StreamManager
-from ftray.owner.tasks.dispatch import TaskDispatcher
 from ftray.owner.tasks.states import QUEUED
 
 CHECK_MS = 250.0
@@ -81,18 +79,15 @@ class GarbageCollector:
         runtime: Runtime,
         raylet: RayletClient,
         objects: ObjectAccess,
-        dispatcher: TaskDispatcher,
         actors: ActorSubmitter,
         groups: GroupWatcher,
-        streams: StreamManager,
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._objects = objects
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self._actors = actors
         self._groups = groups
-        self._streams = streams
         self._waits = Waits()
         self._check_ms = self._allowed_ms = -inf
         self._start_ms = inf
@@ -125,7 +120,7 @@ class GarbageCollector:
         if message.space:
             holds = bool(runtime.entries or self._objects.pins)
         else:
-            holds = bool(self._actors.handles or self._groups.in_use or self._streams.records)
+            holds = bool(self._actors.handles or self._groups.in_use or runtime.state.tasks.streams)
         now_ms = runtime.reactor.now_ms()
         delay_ms = min(max(0.0, self._allowed_ms - now_ms), SPACE_DELAY_MAX_MS if message.space else inf)
         if holds and now_ms + delay_ms + CHECK_MS < self._start_ms and not runtime.is_successor and self._is_enabled():

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable
 
 from ftray.base.ids import group_of_resource, short
 from ftray.base.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
@@ -16,14 +15,16 @@ from ftray.base.wire.node_messages import AvoidNode
 from ftray.base.wire.store_messages import RemoteLocation, TasksThrottled
 from ftray.base.wire.task_reports import amounts
 from ftray.exceptions import RuntimeEnvSetupError, TaskUnschedulableError
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import ClassQueue, Lease
+from ftray.owner.tasks.effects import (
+    LeaseChanges,
+)
 
 log = logging.getLogger("ftray.worker")
 
@@ -43,27 +44,18 @@ class AwaitedNode(str):
 
 
 class LeaseRequests:
-    """The owner's side of the lease protocol. `dispatch` carries out the dispatcher's decisions."""
+    """The owner's side of the lease protocol."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        objects: ObjectAccess,
-        dispatcher: TaskDispatcher,
-        tasks: TaskManager,
-        reconstruction: Reconstruction,
-        groups: GroupWatcher,
-        dispatch: Callable[[], None],
+        self, runtime: Runtime, raylet: RayletClient, objects: ObjectAccess, tasks: TaskManager, groups: GroupWatcher
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._objects = objects
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self._tasks = tasks
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self._groups = groups
-        self._dispatch = dispatch
         self.infeasible_classes: dict[int, str] = {}
         """Class id -> why no node can run its tasks."""
         self.entrypoint_resources: dict[str, float] = {}
@@ -71,55 +63,52 @@ class LeaseRequests:
         self.throttled_names: tuple[str, ...] = ()
         """The throttled functions, as last reported to the raylet."""
 
-    def send(self) -> None:
+    def send(self, changes: LeaseChanges) -> None:
         """Sends changed demands and returned leases to the raylet, at once."""
         dispatcher = self._dispatcher
         raylet = self._raylet
-        features = self._runtime.features
-        if dispatcher.lagging:
-            dispatcher.demands.update(dispatcher.lagging)
-            dispatcher.lagging.clear()
-        if dispatcher.demands:
-            self._groups.fail_removed()
-            for cls in dispatcher.demands.values():
-                cls.sent_want = cls.want
-                features.on_leases_requested(cls.name, cls.want)
-                raylet.note_exit_reports()
-                raylet.send(
-                    LeaseDemand(
-                        cls.class_id,
-                        cls.want,
-                        None if cls.declared else cls.resources,
-                        cls.next_name,
-                        "" if cls.declared else cls.environment,
-                        cls.retriable,
-                        cls.prefer,
-                        cls.spread,
-                        self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
-                        None if cls.declared else cls.where,
-                        False,
-                        cls.failed_on,
-                        cls.excluded,
-                        cls.priority,
-                        cls.heap_bytes,
-                        cls.run_ms,
-                    )
-                )
-                cls.declared = True
-            dispatcher.demands.clear()
-        if dispatcher.returns:  # after the lower demand, or the returned leases would be granted again
-            features.on_leases_returned(dispatcher.returns)
-            raylet.send(ReturnLeases(tuple(dispatcher.returns)))
-            dispatcher.returns.clear()
-        if dispatcher.shrunk:
-            raylet.send(ReturnLeases((), dispatcher.shrunk))
-            dispatcher.shrunk = {}
+        dispatcher.report_lagging()
+        self._groups.fail_removed(changes.demands.values())
+        dispatcher.on_changes_taken()
+        for cls in changes.demands.values():
+            self._send_demand(cls)
+        if changes.returns:
+            self._runtime.features.on_leases_returned(changes.returns)
+            raylet.send(ReturnLeases(tuple(changes.returns)))
+        if changes.shrunk:
+            raylet.send(ReturnLeases((), changes.shrunk))
         if len(dispatcher.by_id) > dispatcher.classes_max:
             for class_id in dispatcher.forget_idle():
                 self.infeasible_classes.pop(class_id, None)
                 raylet.send(LeaseDemand(class_id, 0, last=True))
         if raylet.link is not None and raylet.link.dirty:
             raylet.link.flush()
+
+    def _send_demand(self, cls: ClassQueue) -> None:
+        cls.sent_want = cls.want
+        self._runtime.features.on_leases_requested(cls.name, cls.want)
+        self._raylet.note_exit_reports()
+        self._raylet.send(
+            LeaseDemand(
+                cls.class_id,
+                cls.want,
+                None if cls.declared else cls.resources,
+                cls.next_name,
+                "" if cls.declared else cls.environment,
+                cls.retriable,
+                cls.prefer,
+                cls.spread,
+                self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
+                None if cls.declared else cls.where,
+                False,
+                cls.failed_on,
+                cls.excluded,
+                cls.priority,
+                cls.heap_bytes,
+                cls.run_ms,
+            )
+        )
+        cls.declared = True
 
     def _next_arguments(self, cls: ClassQueue) -> dict[bytes, RemoteLocation]:
         """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
@@ -179,8 +168,8 @@ class LeaseRequests:
             return
         if cls.speculative:
             for backup in self._dispatcher.withdraw(cls.class_id):
-                self._tasks.backups.lose(backup)
-            self._dispatch()
+                self._runtime.state.backups.lose(backup)
+            self._runtime.dispatch()
             return
         if not message.missing:
             self.infeasible_classes.pop(message.class_id, None)
@@ -189,8 +178,8 @@ class LeaseRequests:
             self.infeasible_classes[message.class_id] = "its placement group is not ready yet"
             return
         if message.waits and not cls.size and not cls.leases:  # The lost node had only idle leases.
-            self._dispatcher.lower_demand(cls, self._dispatcher.demands)
-            self.send()
+            self._dispatcher.lower_demand(cls)
+            self._runtime.run_effects()
             return
         if message.waits:
             if message.missing not in self.infeasible_classes.values():
@@ -227,7 +216,7 @@ class LeaseRequests:
                 error = TaskUnschedulableError(f"{task.function.name} cannot be scheduled: {why}")
                 self._tasks.fail(task, error)
             self._tasks.costs.review_wait()
-            self._dispatch()
+            self._runtime.dispatch()
 
         self._runtime.reactor.call_later(after_ms, fail)
 
@@ -250,4 +239,4 @@ class LeaseRequests:
         for task in tasks:
             text = f"the runtime environment of {task.function.name} could not be set up: {message.error}"
             self._tasks.fail(task, RuntimeEnvSetupError(text))
-        self._dispatch()
+        self._runtime.dispatch()

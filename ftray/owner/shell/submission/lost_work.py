@@ -10,10 +10,10 @@ from collections.abc import Container, Iterable, Mapping
 
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire.messages import TasksLeft
-from ftray.owner.shell.submission.streams import StreamRecord
 from ftray.owner.tasks.actor_calls import REFUSING
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import SENT
+from ftray.owner.tasks.streams import StreamRecord
 
 
 def tasks_left(

@@ -22,10 +22,8 @@ from ftray.gcs.history.events import worker_fault
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import Retries
 
 if TYPE_CHECKING:
     from ftray.owner.tasks.heap_estimates import HeapEstimates
@@ -40,14 +38,12 @@ class Drained(str):
 
 
 class OomRetries:
-    def __init__(
-        self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, retries: Retries, submitter: TaskSubmitter
-    ) -> None:
-        self._retries = retries
+    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager) -> None:
+        self._retries = runtime.state.retries
         self._runtime = runtime
         self._raylet = raylet
         self._tasks = tasks
-        self._submitter = submitter
+        self._dispatcher = runtime.state.dispatcher
         self.unexplained: dict[int, Lease] = {}
         """Lost leases whose nodes have yet to give the cause. A late notice precedes that answer."""
 
@@ -55,20 +51,21 @@ class OomRetries:
     def _estimates(self) -> HeapEstimates:
         from ftray.owner.tasks.heap_estimates import HeapEstimates  # few programs need it
 
-        return HeapEstimates(self._submitter.dispatcher)
+        return HeapEstimates(self._dispatcher)
 
     def on_reclaim(self, message: LeaseReclaim) -> None:
-        if message.heap_bytes and (lease := self._submitter.dispatcher.leases.get(message.lease_id)) is not None:
+        if message.heap_bytes and (lease := self._dispatcher.leases.get(message.lease_id)) is not None:
             self._learn(lease, message.heap_bytes)
-        self._submitter.on_reclaim(message)
+        self._dispatcher.reclaim(message.lease_id)
+        self._runtime.dispatch()
 
     def on_measured(self, message: LeaseHeap) -> None:
         if message.ended:
             with contextlib.suppress(OSError):  # The import needs a descriptor.
                 self._estimates.on_ended(message.lease_id, message.heap_bytes)
-        elif (lease := self._submitter.dispatcher.leases.get(message.lease_id)) is not None:
+        elif (lease := self._dispatcher.leases.get(message.lease_id)) is not None:
             self._learn(lease, message.heap_bytes)
-        self._submitter.dispatch()
+        self._runtime.dispatch()
 
     def _learn(self, lease: Lease, size_bytes: int, killed: bool = False) -> None:
         with contextlib.suppress(OSError):  # The import needs a descriptor.
@@ -76,13 +73,13 @@ class OomRetries:
 
     def on_kill_announced(self, message: WorkerKillNotice) -> None:
         """A worker leased here is about to be killed."""
-        for lease in [*self._submitter.dispatcher.leases.values(), *self.unexplained.values()]:
+        for lease in [*self._dispatcher.leases.values(), *self.unexplained.values()]:
             if lease.worker_id == message.worker_id:
                 lease.kill_pending = Drained(message.reason) if message.drained else message.reason
                 if message.heap_bytes or lease.cls.heap_bytes:
                     self._learn(lease, message.heap_bytes, killed=True)
         self._raylet.send(WorkerKillAck(message.worker_id))
-        self._submitter.dispatch()
+        self._runtime.dispatch()
         self._runtime.reactor.flush_dirty()
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
@@ -113,13 +110,13 @@ class OomRetries:
         self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
         if self._retries.has_peers:
-            task.cls = self._submitter.dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
-        self._submitter.retry_later(lease, task, pause_ms, "waits to be retried after an out-of-memory kill")
+            task.cls = self._dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
+        self._retries.retry_later(lease, task, pause_ms, "waits to be retried after an out-of-memory kill")
 
     def _retry_after_drain(self, lease: Lease, task: TaskRecord) -> None:
         if lease.cls.retriable:
             task.next_attempt()
-            self._submitter.dispatcher.requeue([task])
+            self._dispatcher.requeue([task])
             return
         why = f"{task.function.name} was killed, and cannot be retried (max_retries=0): {lease.kill_pending}"
         self._tasks.fail(task, WorkerCrashedError(why))

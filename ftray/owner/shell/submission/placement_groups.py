@@ -12,7 +12,7 @@ Rules:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from msgspec import Struct
@@ -24,7 +24,10 @@ from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.owner.tasks.dispatch import ClassQueue
+from ftray.owner.tasks.effects import (
+    GroupCreated,
+)
 from ftray.owner.tasks.records import TaskRecord
 
 log = logging.getLogger("ftray.worker")
@@ -47,24 +50,13 @@ class _WatchedGroup(Struct, eq=False):
 
 
 class GroupWatcher:
-    """Watches the placement groups used here, and fails the tasks of removed ones. `on_created` receives each task
-    class of a group that has all its bundles; `dispatch` carries out the dispatcher's decisions."""
+    """Watches the placement groups used here, and fails the tasks of removed ones."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        gcs: GcsAccess,
-        dispatcher: TaskDispatcher,
-        tasks: TaskManager,
-        on_created: Callable[[ClassQueue], None],
-        dispatch: Callable[[], None],
-    ) -> None:
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, tasks: TaskManager) -> None:
         self._runtime = runtime
         self._gcs = gcs
-        self._dispatcher = dispatcher
+        self._dispatcher = runtime.state.dispatcher
         self._tasks = tasks
-        self._on_created = on_created
-        self._dispatch = dispatch
         self._watched: dict[bytes, _WatchedGroup] = {}
         self.unfitted: set[bytes] = set()
         """The watched groups that the live nodes could not hold."""
@@ -116,7 +108,7 @@ class GroupWatcher:
         watched.unplaced_s = None if watched.created else watched.unplaced_s or system.wall_time()
         self._set_unfitted(group_id, watched.unplaced_s if record.missing else None)
         if watched.created:
-            self._notify(watched, self._on_created)
+            self._notify(watched, lambda cls: self._runtime.effects.append(GroupCreated(cls)))
         elif record.state is GroupState.RESCHEDULING and record.missing:
             self._warn(record)
         else:
@@ -156,7 +148,7 @@ class GroupWatcher:
             watched.waiters.popitem()[1](watched.created)
         for cls in watched.classes:
             on_class(cls)
-        self._dispatch()
+        self._runtime.dispatch()
         self._runtime.flush()
 
     def is_created(self, cls: ClassQueue) -> bool:
@@ -177,10 +169,10 @@ class GroupWatcher:
         for task in self._dispatcher.withdraw(cls.class_id):
             self._tasks.fail(task, self.error(task))
 
-    def fail_removed(self) -> None:
+    def fail_removed(self, classes: Iterable[ClassQueue]) -> None:
         """`fail_queued` for each class that requests leases: tasks may since have become ready, or be retrying."""
         if self._any_removed:
-            for cls in list(self._dispatcher.demands.values()):
+            for cls in list(classes):
                 if cls.queue and cls.group_removed is not None:
                     self.fail_queued(cls)
 

@@ -28,7 +28,6 @@ class ResultProtection:
         self._logic.bytes_max = runtime.config.protected_bytes_max
         self._timer: Timer | None = None
         self._timer_ms = inf
-        copies.on_safe = self._on_safe
 
     def on_outlook(self, lifetime_s: float, has_losses: bool) -> None:
         self._logic.on_outlook(lifetime_s, has_losses, self._runtime.reactor.now_ms())
@@ -89,7 +88,7 @@ class ResultProtection:
             self._set_timer()
             self._runtime.flush()
 
-    def _on_safe(self, object_id: bytes) -> None:
+    def on_safe(self, object_id: bytes) -> None:
         if object_id in self._logic.sizes:
             self._logic.on_safe(object_id[:TASK_ID_BYTES])
             self._runtime.run_effects()

@@ -2,9 +2,6 @@
 
 Role: shell around `lineage/reconstruction.py`, which has the rules. All methods run under the runtime's lock.
 
-Effects never nest: an event that arrives while one is carried out only queues its own. So the logic is never
-interrupted by a waiter, and a loop over tasks is never interrupted by a resubmission. The exception is `Abandon`,
-which causes no event and cannot wait, because the task's arguments are gone.
 """
 
 from __future__ import annotations
@@ -12,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING, Any
 
 from ftray.base.ids import PUT_INDEX, object_id_of, short, short_object
 from ftray.base.serialization.errors import describe_error
@@ -20,8 +17,6 @@ from ftray.base.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
 from ftray.base.wire.store_messages import ReplicateObjects
 from ftray.owner.lineage import effects as e
 from ftray.owner.lineage.comparison import Digests, Outcome
-from ftray.owner.lineage.effects import Effect, TaskResubmitter
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.lineage.rerun_results import RerunResults
 from ftray.owner.lineage.table import ALL_RETURNS, Yielded
 from ftray.owner.references.objects import Location, Resolution
@@ -43,34 +38,20 @@ SEARCH_PAUSE_MS = 250.0
 class Recovery:
     """Each `on_` method is the event of that name in `Reconstruction` or `RerunResults`."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        store: StoreClient,
-        logic: Reconstruction,
-        resubmitter: TaskResubmitter,
-        history: OwnerHistory,
-        unfinished: Iterable[TaskRecord],
-    ) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, store: StoreClient, history: OwnerHistory) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._store = store
-        self._logic = logic
-        self._resubmitter = resubmitter
+        self._logic = logic = runtime.state.reconstruction
+        self._run_effects = runtime.run_effects
         self._history = history
-        self._results = RerunResults(runtime.states, logic, unfinished)
+        self._results = RerunResults(runtime.states, logic, runtime.state.tasks.by_id.values())
         self.wants_item = self._results.wants_item
-        self._busy = False
         self._lost = LostObjects(runtime.states, logic, history)
         self._protection: ResultProtection | None = None
         self.lineage = logic.lineage
 
     # --- events ------------------------------------------------------------------------------------------------------
-
-    def enable(self) -> None:
-        """The cluster has other nodes: lineage is recorded from now on."""
-        self._logic.enable(self._runtime.config.lineage_bytes_max)
 
     def on_outlook(self, lifetime_s: float, has_losses: bool) -> None:
         if self._protection is None and lifetime_s:
@@ -81,6 +62,10 @@ class Recovery:
             self._protection = ResultProtection(self._runtime, self._store.copies, self._logic)
         if self._protection is not None:
             self._protection.on_outlook(lifetime_s, has_losses)
+
+    def on_copy_safe(self, object_id: bytes) -> None:
+        if self._protection is not None:
+            self._protection.on_safe(object_id)
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
         self.on_outlook(0.0, False)
@@ -98,7 +83,7 @@ class Recovery:
         return takes
 
     def withdraw_yielded(self, task: TaskRecord, indexes: Sequence[int]) -> bool:
-        self.enable()  # Even on a single node, arguments can be pending again from now on.
+        self._runtime.state.record_lineage()  # Even on a single node, arguments can be pending again from now on.
         is_replaced = self._results.withdraw_yielded(task, indexes)
         self._run_effects()
         return is_replaced
@@ -122,10 +107,6 @@ class Recovery:
         counts = self._results.on_returned(task, values, digests, yielded)
         self._run_effects()
         return counts
-
-    def on_unused(self, object_id: bytes, value: Location) -> None:
-        self._logic.on_unused(object_id, value)
-        self._run_effects()
 
     def on_ended(
         self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None, digests: Digests | None = None
@@ -152,16 +133,11 @@ class Recovery:
 
     def on_objects_moved(self, message: ObjectsMoved) -> None:
         if message.from_node:
-            self.enable()
+            self._runtime.state.record_lineage()
         self._logic.on_objects_moved(message.object_ids, message.from_node, message.to_node)
         self._run_effects()
         if message.from_node:
             self._raylet.send(ObjectsMovedAck(message.from_node, message.object_ids))
-
-    def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
-        if not self._runtime.closed:  # A borrower may report it after the session's end.
-            self._logic.on_unreadable(object_id, node_id, why)
-            self._run_effects()
 
     def on_result_lost(self, object_id: bytes, why: str) -> None:
         self._logic.on_result_lost(object_id, why)
@@ -170,25 +146,15 @@ class Recovery:
     def on_cancelled(self, object_id: bytes) -> TaskRecord | None:
         task = self._logic.on_cancelled(object_id)
         self._run_effects()
-        self._runtime.run_effects()
         return task
 
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
         self._lost.on_node_dead(node_id)
         if count:
-            self._store.on_read = self._on_read
+            self._logic.watches_reads = True
         self._run_effects()
         return count
-
-    def _on_read(self, object_ids: list[bytes]) -> None:
-        """Tells the recovery logic that the owner has read these objects. Call it without the lock."""
-        with self._runtime.lock:
-            if not self._logic.stranded:
-                self._store.on_read = None
-            elif not self._runtime.closed and self._logic.on_read(object_ids):
-                self._run_effects()
-                self._runtime.flush()
 
     def on_suspects(self, suspects: frozenset[bytes]) -> bool:
         stranded = self._logic.on_suspects(suspects)
@@ -198,7 +164,6 @@ class Recovery:
 
     def _start_search(self) -> None:
         self._logic.start_search()
-        self._run_effects()
         self._runtime.flush()
 
     def _search_again(self, object_ids: tuple[bytes, ...]) -> None:
@@ -209,59 +174,26 @@ class Recovery:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
             self._lost.review(map(object_id_of, search.value_ids), "objects_found")
-            self._run_effects()
-        self._runtime.flush()
+            self._runtime.flush()
 
     # --- effects -----------------------------------------------------------------------------------------------------
 
-    def _run_effects(self) -> None:
-        effects = self._logic.effects
-        while effects and type(effects[0]) is e.Abandon:
-            self._carry_out(effects.popleft())
-        if effects and not self._busy:
-            self._busy = True
-            try:
-                while effects:
-                    self._carry_out(effects.popleft())
-            finally:
-                self._busy = False
+    def free_value(self, effect: e.FreeValue) -> None:
+        final = not self._logic.enabled or effect.value_id.endswith(PUT_INDEX)
+        self._store.free_in_store(effect.value_id, effect.node_id, final)
 
-    def _carry_out(self, effect: Effect) -> None:
-        if isinstance(effect, e.FreeValue):
-            final = not self._logic.enabled or effect.value_id.endswith(PUT_INDEX)
-            self._store.free_in_store(effect.value_id, effect.node_id, final)
-        elif isinstance(effect, e.FreeEverywhere):
-            self._store.free_everywhere(effect.object_id)
-        elif isinstance(effect, e.Wake):
-            self._lost.review((effect.object_id,), "objects_reconstructed")
-            self._store.copies.verify(effect.object_id)
-            self._runtime.states.wake(effect.object_id, effect.entry)
-        elif isinstance(effect, e.ScheduleSearch):
-            self._runtime.reactor.call_later(0, self._start_search)
-        elif isinstance(effect, e.SearchLater):
-            self._runtime.reactor.call_later(SEARCH_PAUSE_MS, partial(self._search_again, effect.object_ids))
-        elif isinstance(effect, e.SearchCopies):
-            self._search(effect)
-        elif isinstance(effect, e.CopyToOwner):
-            self.copy_here(effect.object_ids)
-        elif isinstance(effect, e.Resubmit):
-            if self._logic.on_submitting(effect.task):
-                log.debug("%s is resubmitted to reconstruct its result", effect.task.function.name)
-                self._resubmitter.resubmit(effect.task)
-        elif isinstance(effect, e.RestartGenerator):
-            self._resubmitter.restart_generator(effect.task, effect.attempt)
-        elif isinstance(effect, e.Abandon):
-            self._resubmitter.abandon(effect.task)
-        elif isinstance(effect, e.Restart):
-            self._resubmitter.restart(effect.task, effect.ends_worker)
-        elif isinstance(effect, e.Resume):
-            self._resubmitter.resume(effect.task)
-        elif isinstance(effect, e.Differed):
-            self._history.on_differed(effect.task, effect.outcome)
-        else:
-            assert_never(effect)
+    def wake(self, effect: e.Wake) -> None:
+        self._lost.review((effect.object_id,), "objects_reconstructed")
+        self._store.copies.verify(effect.object_id)
+        self._runtime.states.wake(effect.object_id, effect.entry)
 
-    def _search(self, search: e.SearchCopies) -> None:
+    def schedule_search(self, effect: e.ScheduleSearch) -> None:
+        self._runtime.reactor.call_later(0, self._start_search)
+
+    def search_later(self, effect: e.SearchLater) -> None:
+        self._runtime.reactor.call_later(SEARCH_PAUSE_MS, partial(self._search_again, effect.object_ids))
+
+    def search(self, search: e.SearchCopies) -> None:
         self._lost.on_search(map(object_id_of, search.value_ids))
         more = len(search.value_ids) - 1
         what = short_object(search.value_ids[0]) + (f" (and {more} more)" if more else "")

@@ -18,27 +18,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from ftray.base.ids import COMPLETION_INDEX, HANDLE_INDEX, TASK_ID_BYTES, return_id
+from ftray.base.ids import HANDLE_INDEX, TASK_ID_BYTES, return_id
 from ftray.base.serialization.codec import NONE_PICKLED, serialize
 from ftray.base.wire import values as kinds
-from ftray.base.wire.messages import DYNAMIC, StreamRead, TaskYield
+from ftray.base.wire.messages import StreamRead, TaskYield
 from ftray.exceptions import FtrayError
 from ftray.owner.lineage.errors import difference_error, replay_error
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.lineage.table import Yielded
 from ftray.owner.references.objects import FAILED, PENDING, Location, Resolution, resolution_of
-from ftray.owner.references.table import Entry
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.objects.borrowing import Borrowing
 from ftray.owner.shell.objects.dynamic_results import DynamicObjectRefGenerator
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.rpc.peers import Peers
-from ftray.owner.shell.runtime.callbacks import Callbacks
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.tasks.delivered_items import DeliveredItems
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream
+from ftray.owner.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream, StreamRecord
 
 W = TypeVar("W")
 REPLACEABLE_MAX = 10_000
@@ -59,67 +56,20 @@ class CompletionWaiters(list[Any]):
         self.streams.report_progress(self.record, False)
 
 
-class StreamRecord:
-    """One streaming task, from its submission until it has ended and its generator is gone."""
-
-    __slots__ = (
-        "delivered", "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id",
-        "withdrawn", "worker_id",
-    )  # fmt: skip
-
-    def __init__(self, task: TaskRecord, state: Stream) -> None:
-        self.task: TaskRecord | None = task
-        """The stream's task; None once it has ended."""
-        self.task_id = task.task_id
-        self.state = state
-        self.offset = 1 if task.num_returns == DYNAMIC else 0
-        """The return index of item 0."""
-        self.worker_id = b""
-        self.endpoint = ""
-        """The worker that has sent the newest item."""
-        self.newest = -1
-        """The newest item of this attempt."""
-        self.last_lost = -1
-        self.head_id = b""
-        self.head: Entry | None = None
-        self.delivered: DeliveredItems | None = None
-        """The digests of the items, if retries are compared."""
-        self.withdrawn = range(0)
-        """The items whose references were taken, and which wait for the values of a retry that has differed."""
-
-    @property
-    def completion_id(self) -> bytes:
-        return return_id(self.task_id, 0 if self.offset else COMPLETION_INDEX)
-
-    def lists(self, error: object) -> bool:
-        """Whether this is a dynamic task whose function's error becomes the last reference, as in a stream."""
-        return bool(self.offset) and not self.state.left and not isinstance(error, BaseException)
-
-    def item_id(self, index: int) -> bytes:
-        return return_id(self.task_id, index + self.offset)
-
-
 class StreamManager:
     """Tracks the streams of tasks submitted here. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        objects: ObjectAccess,
-        borrowing: Borrowing,
-        peers: Peers,
-        callbacks: Callbacks,
-        reconstruction: Reconstruction,
-        recovery: Recovery,
+        self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, peers: Peers, recovery: Recovery
     ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._borrowing = borrowing
         self._peers = peers
-        self._callbacks = callbacks
-        self._reconstruction = reconstruction
+        self._callbacks = objects.callbacks
+        self._reconstruction = runtime.state.reconstruction
         self._recovery = recovery
-        self.records: dict[bytes, StreamRecord] = {}
+        self.records = runtime.state.tasks.streams
 
     def open(self, task: TaskRecord) -> None:
         """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
@@ -276,14 +226,6 @@ class StreamManager:
             self._runtime.table.receive_contained(object_id, inner, token, extend=extend)
             self._runtime.features.on_references_received(message.value.refs)
 
-    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
-        """Whether the current attempt has yet to reach this item, which an earlier attempt yielded."""
-        record = self.records.get(task.task_id)
-        if record is None or record.task is None:
-            return False
-        newest = record.newest if record.state.attempt == task.attempt else -1
-        return int.from_bytes(object_id[TASK_ID_BYTES:], "little") - record.offset > newest
-
     def lift(self, task: TaskRecord) -> None:
         """Lifts backpressure: the reader waits for something that comes only after the task ends."""
         record = self.records.get(task.task_id)
@@ -332,11 +274,6 @@ class StreamManager:
             link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
 
     # --- the task ends -----------------------------------------------------------------------------------------------
-
-    def unfinished(self, task_id: bytes) -> TaskRecord | None:
-        """The task of a stream, until it has ended."""
-        record = self.records.get(task_id)
-        return record.task if record is not None else None
 
     def yielded(self, task: TaskRecord, count: int | None) -> Yielded:
         """The progress of an ending task whose last attempt yielded `count` items (None if it failed). Unread

@@ -66,13 +66,11 @@ def waiting_site(task: TaskRecord) -> Site:
 class TaskLog:
     """`counts` has every ended task once, as of the last `report`: a rerun for lost results is not counted."""
 
-    def __init__(self, runtime: Runtime, raylet: RayletClient, costs: OwnerCosts) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient) -> None:
         self._runtime = runtime
         self._raylet = raylet
-        self.costs = costs
-        self._ledger = costs.ledger
-        costs.report_soon = self._report_soon
-        costs.count_finished = self._count_finished
+        self.costs = OwnerCosts(runtime, self._report_soon, self._count_finished)
+        self._ledger = self.costs.ledger
         self._counted = self._counted_runs = 0
         """How much of `_finished` and of `_runs` the ledger has."""
         self.counts: Counts = Counter()

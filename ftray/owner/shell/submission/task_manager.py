@@ -8,18 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any
 
-from ftray.base.ids import INDEX0, TASK_ID_BYTES, return_id, return_ids
+from ftray.base.ids import INDEX0, return_id, return_ids
 from ftray.base.serialization.errors import argument_error
-from ftray.base.serialization.pointers import head_of, pointer
+from ftray.base.serialization.pointers import head_of, pointer, slice_in
 from ftray.base.wire import values as kinds
 from ftray.base.wire.messages import TaskReturns, TaskYield, Value
 from ftray.base.wire.task_messages import MAY_SLICE, NOT_SLICED, SLICED
 from ftray.exceptions import TaskCancelledError
 from ftray.owner.lineage.comparison import Digests, digests_in
-from ftray.owner.lineage.reconstruction import Reconstruction
+from ftray.owner.lineage.containers import Containers
 from ftray.owner.lineage.table import ALL_RETURNS, Yielded
 from ftray.owner.references.objects import IN_STORE, PENDING, Location, resolution_of
 from ftray.owner.references.table import Entry
@@ -32,11 +31,9 @@ from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_log import TaskLog
 from ftray.owner.tasks.delivered_items import DeliveredItems
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.held_results import HeldResults, Holds
-from ftray.owner.tasks.policy import OwnerPolicy
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.speculation import Backups
 from ftray.owner.tasks.states import ENDED, PAUSED, RETURNED, SETTLING
 from ftray.owner.tasks.streams import item_id
 from ftray.owner.tasks.unread_errors import Failure
@@ -53,20 +50,16 @@ class TaskManager:
         runtime: Runtime,
         objects: ObjectAccess,
         borrowing: Borrowing,
-        dispatcher: TaskDispatcher,
         streams: StreamManager,
-        reconstruction: Reconstruction,
         recovery: Recovery,
         history: OwnerHistory,
         log: TaskLog,
-        dispatch: Callable[[], None],
-        policy: OwnerPolicy,
     ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._borrowing = borrowing
         self._streams = streams
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self._recovery = recovery
         self.history = history
         self.unread = objects.unread
@@ -74,19 +67,17 @@ class TaskManager:
         self.log = log
         self.costs = log.costs
         self._features = runtime.features
-        self.table = dispatcher.tasks
-        self._policy = policy
-        self._backpressure = dispatcher.backpressure
-        self._dispatch = dispatch
-        self.backups = Backups(dispatcher, self.yields)
+        self.table = runtime.state.dispatcher.tasks
+        self._policy = runtime.state.policy
+        self._backpressure = runtime.state.dispatcher.backpressure
+        self.backups = runtime.state.backups
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
-        self.on_container: Callable[[bytes], None] = lambda container_id: None
+        self.containers = Containers(runtime.entries, lambda value: slice_in(value).size)
         self._failing: deque[tuple[TaskRecord, Entry]] = deque()
         """Tasks with a failed argument. The first one is being failed."""
         self.oom_kills: dict[bytes, int] = {}
         """How often each unfinished task was killed for lack of memory."""
-        self.partial: dict[bytes, tuple[int, int]] = {}
-        """Running tasks that have delivered some returns -> the latest attempt, and its latest return."""
+        self._partial = self.table.partial
         self._delivered: dict[bytes, DeliveredItems] = {}
         """The digests of those returns, if retries are compared."""
 
@@ -119,7 +110,7 @@ class TaskManager:
             if self._kept.stored:
                 self._kept.on_read(holds)
             runtime.table.remove_submitted(holds)
-            if runtime.table.effects:
+            if runtime.effects:
                 runtime.run_effects()
 
     def yielded(
@@ -129,8 +120,7 @@ class TaskManager:
         if task is not None and message.store_bytes:
             self._policy.before_stored(task, message.value.node_id, message.store_bytes, message.store_used)
             self._policy.on_source_output(task, worker_id, endpoint)
-            if self._backpressure.sources.requests:
-                self._dispatch()
+            self._runtime.run_effects()
         if task is not None and task.rerun:
             self._replay_item(task, message, payload, worker_id, endpoint)
             return
@@ -141,7 +131,7 @@ class TaskManager:
         current = not task.cancelled and message.attempt == task.attempt
         if current:
             self._compare_return(task, message)
-            self.partial[task.task_id] = (message.attempt, message.index)
+            self._partial[task.task_id] = (message.attempt, message.index)
         if current and self._takes(task, message, payload):
             self._accept_item(object_id, message, payload, worker_id, endpoint)
         else:  # unwanted, or delivered by an earlier attempt
@@ -150,7 +140,7 @@ class TaskManager:
 
     def _compare_return(self, task: TaskRecord, message: TaskYield) -> None:
         """Records the digest of a yielded return, or compares it with that of an earlier attempt."""
-        if task.task_id not in self.partial and self._is_compared(task) and not task.options.accept_differences:
+        if task.task_id not in self._partial and self._is_compared(task) and not task.options.accept_differences:
             self._delivered[task.task_id] = DeliveredItems()
             self._reconstruction.uses.on_delivering(task, task.num_returns)
         if (delivered := self._delivered.get(task.task_id)) is None:
@@ -211,10 +201,6 @@ class TaskManager:
             self._borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
         self._objects.free_unwanted(object_id, message.value)
 
-    def yields(self, task: TaskRecord) -> bool:
-        """Whether the task delivers its results one by one."""
-        return task.num_returns < 0 or task.task_id in self.partial
-
     def replayed(self, lease: Lease, attempt: TaskRecord, message: TaskYield, payload: Any) -> None:
         """An item from a stale attempt, or from a backup that has not caught up. It may replace an unreachable one."""
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
@@ -247,18 +233,10 @@ class TaskManager:
         task = attempt if attempt.original is None else self.backups.lose(attempt, final)
         if task is None:
             for object_id in return_ids(attempt.task_id, max(attempt.result_count, 0)):  # It may have stored some.
-                self._recovery.on_unused(object_id, Location(lease.node_id, 0, attempt.attempt))
+                self._objects.free_unused(object_id, Location(lease.node_id, 0, attempt.attempt))
         else:
             task.last_run = (lease, work_us)
         return task
-
-    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
-        """Whether one of our generator tasks is about to yield this object again, because it died with its items and is
-        being retried."""
-        if task.num_returns < 0:
-            return self._streams.will_yield(task, object_id)
-        attempt, newest = self.partial.get(task.task_id, (-1, -1))
-        return attempt >= 0 and (attempt < task.attempt or newest < int.from_bytes(object_id[TASK_ID_BYTES:], "little"))
 
     def is_cut_off(self, task: TaskRecord) -> bool:
         """Whether a generator has returned because it was closed for a retry."""
@@ -299,8 +277,7 @@ class TaskManager:
             self._runtime.run_effects()
         if task.actor is not None and stored and message.store_bytes:
             self._policy.on_source_output(task, worker_id, endpoint)
-            if self._backpressure.sources.requests:
-                self._dispatch()
+            self._runtime.run_effects()
 
     def _counts(self, rerun: TaskRecord, message: TaskReturns, payload: bytes) -> bool:
         """Has a rerun's values compared with the earlier ones. Returns False if the rerun must wait."""
@@ -355,7 +332,7 @@ class TaskManager:
         task.slices = SLICED
         self._runtime.table.add_owned(container_id)
         self._objects.take_value(container_id, value, b"")
-        self.on_container(container_id)
+        self.containers.add(container_id)
         return container_id
 
     def hold(self, task: TaskRecord, reason: str, resolve: Callable[[], None]) -> Holds:
@@ -462,19 +439,6 @@ class TaskManager:
         for task in tasks:
             self.table.park(task, PAUSED, reason)
 
-    def pause_for(self, task: TaskRecord, pause_ms: float, reason: str, requeue: Callable[[TaskRecord], None]) -> None:
-        """Pauses a task, and passes it to `requeue` after that time, unless it has ended or run meanwhile."""
-        self.table.park(task, PAUSED, reason)
-        self._backpressure.on_ended(task)  # Other tasks would be held back for its sake.
-        # The timer has only the id, so that it does not keep the arguments of a cancelled task.
-        self._runtime.reactor.call_later(pause_ms, partial(self._end_pause, task.task_id, task.attempt, requeue))
-
-    def _end_pause(self, task_id: bytes, attempt: int, requeue: Callable[[TaskRecord], None]) -> None:
-        task = self.table.find(task_id)
-        if task is not None and task.attempt == attempt and not self._runtime.closed and self.resume(task):
-            requeue(task)
-            self._runtime.flush()
-
     def resume(self, task: TaskRecord) -> bool:
         """Resumes a paused task. Returns False if it has been cancelled or abandoned."""
         if task.state is not PAUSED:
@@ -488,7 +452,7 @@ class TaskManager:
             self._backpressure.on_ended(task)
         if any(self._features.interests):
             self._features.on_task_ended(task)
-        if self.oom_kills or self.partial:
+        if self.oom_kills or self._partial:
             self._forget_attempts(task)
         if task.last_attempt:
             self.history.on_ended(task)
@@ -498,7 +462,7 @@ class TaskManager:
             holds, task.pinned_ids = task.pinned_ids, ()
             self._kept.on_read(holds)
             self._runtime.table.remove_submitted(holds)
-        if self._runtime.table.effects:
+        if self._runtime.effects:
             self._runtime.run_effects()
 
     def discard_attempts(self, task: TaskRecord) -> None:
@@ -508,5 +472,5 @@ class TaskManager:
     def _forget_attempts(self, task: TaskRecord) -> None:
         """Drops what one attempt leaves for the next."""
         self.oom_kills.pop(task.task_id, None)
-        self.partial.pop(task.task_id, None)
+        self._partial.pop(task.task_id, None)
         self._delivered.pop(task.task_id, None)

@@ -1,13 +1,12 @@
 """Handles what leased workers send on their task channels, and the end of those channels.
 
 Role: shell, in the owner, under the runtime's lock. A reply frees its place in the dispatcher, and then goes to the
-`TaskManager` unless its attempt has lost a race or the task is retried. `task_submitter.py` sends the tasks.
+`TaskManager` unless its attempt has lost a race or the task is retried. `task_sender.py` sends the tasks.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
 
 from ftray.base.wire.fence_messages import LeaseFenced
@@ -16,17 +15,20 @@ from ftray.base.wire.reactor import Link
 from ftray.base.wire.task_messages import AttemptReport, TaskClock
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.shell.submission.attempt_cancellation import AttemptCanceller
 from ftray.owner.shell.submission.copied_results import CopiedResults
 from ftray.owner.shell.submission.fences import Fences
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_log import lease_site
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.shell.submission.task_submitter import TaskSubmitter
+from ftray.owner.shell.submission.timeouts import TaskTimeouts
+from ftray.owner.shell.submission.worker_failures import WorkerFailures
 from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import Retries, is_retriable
+from ftray.owner.tasks.retries import is_retriable
 
 log = logging.getLogger("ftray.worker")
 
@@ -38,32 +40,33 @@ class TaskReplies:
         self,
         runtime: Runtime,
         raylet: RayletClient,
+        peers: Peers,
         objects: ObjectAccess,
-        retries: Retries,
         streams: StreamManager,
         tasks: TaskManager,
         copied: CopiedResults,
-        submitter: TaskSubmitter,
-        on_lease_lost: Callable[[Lease, str], None],
+        attempts: AttemptCanceller,
+        timeouts: TaskTimeouts,
+        failures: WorkerFailures,
     ) -> None:
         self._runtime = runtime
         self._objects = objects
-        self._retries = retries
-        self._watched = retries.nodes.watched
+        self._retries = runtime.state.retries
+        self._watched = runtime.state.retries.nodes.watched
         self._streams = streams
         self._tasks = tasks
         self._backups = tasks.backups
         self._on_finished = tasks.log.on_finished
         self._copied = copied
         self._held_leases = copied.leases
-        self._dispatcher = submitter.dispatcher
-        self._dispatch = submitter.dispatch
-        self._channels = submitter.channels
-        self._order = submitter.order
-        self._attempts = submitter.attempts
-        self._timeouts = submitter.timeouts
-        self._on_lease_lost = on_lease_lost
-        self.fences = Fences(runtime, raylet, submitter, partial(self.on_message, was_held=True))
+        self._dispatcher = runtime.state.dispatcher
+        self._effects = runtime.effects
+        self._channels = peers.task_channels
+        self._order = runtime.state.policy.order
+        self._attempts = attempts
+        self._timeouts = timeouts
+        self._on_lease_lost = failures.on_lease_lost
+        self.fences = Fences(runtime, raylet, peers, partial(self.on_message, was_held=True))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray, was_held: bool = False) -> None:
         if self._runtime.close_reason:  # The session's end has failed all results.
@@ -83,12 +86,12 @@ class TaskReplies:
         if task is not None:
             if task.cancelled:
                 self._tasks.discard_cancelled(task)
-                self._dispatch()
+                self._runtime.dispatch()
                 return
             self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
             self._tasks.done(task, payload)
-        if dispatcher.pushes or dispatcher.returns or self._backups.cancels:
-            self._dispatch()
+        if self._effects or self._order.lacking:
+            self._runtime.dispatch()
 
     def _must_wait(self, lease: Lease, message: Message) -> bool:
         return (
@@ -144,7 +147,7 @@ class TaskReplies:
         if self._order.lacking:
             self._order.pursue()
         self._dispatcher.refill(lease)  # only now, since its results decide which task is next
-        self._dispatch()
+        self._runtime.dispatch()
 
     def _on_failed(self, lease: Lease, message: TaskFailed, payload: bytes | bytearray) -> None:
         if message.exits:
@@ -158,7 +161,7 @@ class TaskReplies:
             self._attempts.on_not_running(lease, message.task_id)
         if task is not None:
             self._on_raised(lease, task, message, payload)
-        self._dispatch()
+        self._runtime.dispatch()
 
     def _on_exiting(self, lease: Lease, task_id: bytes, work_us: int = -1) -> TaskRecord | None:
         """Ends a lease whose worker exits after its reply to this task. Returns the task."""
@@ -173,7 +176,7 @@ class TaskReplies:
             if entry is not None and entry.owner is not None and entry.state is IN_STORE:
                 self._objects.report_unreadable(object_id, entry, "a worker could not read it")
         self._dispatcher.on_tasks_returned(lease, message.task_ids, message.blocked)
-        self._dispatch()
+        self._runtime.dispatch()
 
     def _on_returned(self, lease: Lease, attempt: TaskRecord, message: TaskDone | TaskReturns) -> TaskRecord | None:
         """Returns the task if this attempt's result counts."""

@@ -16,15 +16,13 @@ from ftray.base.wire.reactor import Timer
 from ftray.base.wire.task_messages import TaskClock
 from ftray.exceptions import TaskTimeoutError
 from ftray.gcs.history.events import NAME_CHARS_MAX, Error, Event, clip, worker_fault
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.copied_results import CopiedResults
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.tasks.deadlines import Deadlines
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import Retries
 
 CHECK_MAX_MS = 10_000.0
 SUSPECT_CHECK_MS = 200.0
@@ -38,22 +36,13 @@ class TimedOut(str):
 
 
 class TaskTimeouts:
-    def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        dispatcher: TaskDispatcher,
-        retries: Retries,
-        tasks: TaskManager,
-        reconstruction: Reconstruction,
-        results: CopiedResults,
-    ) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, results: CopiedResults) -> None:
         self._runtime = runtime
         self._raylet = raylet
-        self._dispatcher = dispatcher
-        self._retries = retries
+        self._dispatcher = runtime.state.dispatcher
+        self._retries = runtime.state.retries
         self._tasks = tasks
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self._results = results
         self._deadlines = Deadlines()
         self._timer: Timer | None = None

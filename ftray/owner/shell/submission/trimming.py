@@ -9,35 +9,26 @@ from __future__ import annotations
 from math import inf
 
 from ftray.base.ids import object_id_of
-from ftray.base.serialization.pointers import is_pointer, slice_in
+from ftray.base.serialization.pointers import is_pointer
 from ftray.base.wire.store_messages import FreeObjects, ObjectsMoved
 from ftray.owner.lineage.containers import Containers, Needed
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import INLINE
 from ftray.owner.shell.objects.copies import ObjectCopies
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.table import TaskTable
 
 REVIEW_MS = 100.0
 REVIEW_MS_PER_CONTAINER = 0.1
 
 
 class ContainerTrimming:
-    def __init__(
-        self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        copies: ObjectCopies,
-        tasks: TaskTable,
-        reconstruction: Reconstruction,
-    ) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, copies: ObjectCopies, containers: Containers) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._copies = copies
-        self._tasks = tasks
-        self._reconstruction = reconstruction
-        self.containers = Containers(runtime.entries, lambda value: slice_in(value).size)
+        self._tasks = runtime.state.tasks
+        self._reconstruction = runtime.state.reconstruction
+        self.containers = containers
         self._review_ms = -inf
         self._has_inherited = False
 

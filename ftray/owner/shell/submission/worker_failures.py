@@ -15,7 +15,6 @@ from ftray.base.wire.messages import GetDeathCause, KillWorker
 from ftray.base.wire.peer_messages import ALL_INDEXES
 from ftray.exceptions import DeathCause, WorkerCrashedError
 from ftray.gcs.history.events import worker_fault
-from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.shell.rpc.peers import Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
@@ -27,10 +26,9 @@ from ftray.owner.shell.submission.placement_groups import GroupWatcher
 from ftray.owner.shell.submission.recovery import Recovery
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
-from ftray.owner.shell.submission.timeouts import TimedOut
-from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.shell.submission.timeouts import TaskTimeouts, TimedOut
+from ftray.owner.tasks.dispatch import Lease
 from ftray.owner.tasks.records import TaskRecord
-from ftray.owner.tasks.retries import Retries
 
 AWAITS_CAUSE = "waits for its worker's exit status"
 
@@ -41,30 +39,29 @@ class WorkerFailures:
         runtime: Runtime,
         raylet: RayletClient,
         peers: Peers,
-        dispatcher: TaskDispatcher,
-        retries: Retries,
         tasks: TaskManager,
-        reconstruction: Reconstruction,
         recovery: Recovery,
         groups: GroupWatcher,
         attempts: AttemptCanceller,
         submitter: TaskSubmitter,
         copied: CopiedResults,
+        timeouts: TaskTimeouts,
         oom: OomRetries,
         fatal: FatalTasks,
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._peers = peers
-        self._dispatcher = dispatcher
-        self._retries = retries
+        self._dispatcher = runtime.state.dispatcher
+        self._retries = runtime.state.retries
         self._tasks = tasks
-        self._reconstruction = reconstruction
+        self._reconstruction = runtime.state.reconstruction
         self._recovery = recovery
         self._groups = groups
         self._attempts = attempts
         self._submitter = submitter
         self._copied = copied
+        self._timeouts = timeouts
         self._oom = oom
         self.fatal = fatal
         self.interrupted: Counter[bytes] = Counter()
@@ -86,11 +83,11 @@ class WorkerFailures:
         """Applies the current set of suspect nodes. The report also shows that the cluster has other nodes."""
         self._retries.has_peers = True
         self._tasks.costs.on_suspects(suspects)
-        self._recovery.enable()
-        self._tasks.backups.on_suspects(suspects)
+        self._runtime.state.record_lineage()
+        self._runtime.state.backups.on_suspects(suspects)
         if self._recovery.on_suspects(suspects):
             self._submitter.wait_for_lost_arguments()
-        self._submitter.dispatch()
+        self._runtime.dispatch()
         self._runtime.flush()
 
     def on_node_dead(self, node_id: bytes, why: str) -> None:
@@ -101,18 +98,18 @@ class WorkerFailures:
             self._dispatcher.close(lease)  # first: no retry may go to another worker of this node
         for lease in leases:
             self.revoke(lease.lease_id, why)
-        for link in list(self._submitter.channels.values()):
+        for link in list(self._peers.task_channels.values()):
             if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
                 reactor.drop(link, why)
-        self._tasks.backups.on_suspects(self._reconstruction.suspects)
+        self._runtime.state.backups.on_suspects(self._reconstruction.suspects)
         if self._reconstruction.enabled:
             self._submitter.wait_for_lost_arguments()
-        self._submitter.dispatch()
+        self._runtime.dispatch()
 
     def on_lease_lost(self, lease: Lease, reason: str) -> None:
         """The worker died: its tasks are retried elsewhere, or fail with the cause of death."""
-        if self._submitter.channels.get(lease.worker_id) is lease.link:
-            self._submitter.channels.pop(lease.worker_id, None)
+        if self._peers.task_channels.get(lease.worker_id) is lease.link:
+            self._peers.task_channels.pop(lease.worker_id, None)
         if lease.lease_id not in self._dispatcher.leases:
             return
         self._tasks.costs.on_lease_lost(lease)
@@ -157,7 +154,7 @@ class WorkerFailures:
         self._tasks.pause(tasks, AWAITS_CAUSE)
         self._oom.unexplained[lease.lease_id] = lease
         self._raylet.request(ask, on_cause)
-        self._submitter.dispatch()
+        self._runtime.dispatch()
         self._runtime.flush()
 
     def _decline_replies(self, lease: Lease, attempts: list[TaskRecord]) -> None:
@@ -169,7 +166,7 @@ class WorkerFailures:
             self._runtime.flush()
 
         # The items of a generator that have arrived need their sender's hold until their references are registered.
-        if not any(map(self._tasks.yields, attempts)) or self._runtime.table.await_all_registrations(decline):
+        if not any(map(self._tasks.table.yields, attempts)) or self._runtime.table.await_all_registrations(decline):
             self._peers.decline(lease.worker_id, lease.endpoint, results)
 
     def _retry(
@@ -178,7 +175,7 @@ class WorkerFailures:
         """Retries or fails the tasks of a dead worker. Only this decides what `running` is charged for: an announced
         kill, the loss of its node, or a crash."""
         if running is not None and lease.kill_pending:
-            killer = self._submitter.timeouts if isinstance(lease.kill_pending, TimedOut) else self._oom
+            killer = self._timeouts if isinstance(lease.kill_pending, TimedOut) else self._oom
             killer.on_killed(lease, running)
             tasks = [task for task in tasks if task is not running]
             running = None
@@ -193,7 +190,7 @@ class WorkerFailures:
             self._groups.on_worker_died(failing, lambda left: self._fail_with_cause(left, lease.worker_id, reason))
         elif failing:
             self._fail_with_cause(failing, lease.worker_id, reason)
-        self._submitter.dispatch()
+        self._runtime.dispatch()
         self._runtime.flush()
 
     def _retry_after_node_loss(self, lease: Lease, tasks: list[TaskRecord], loss: Loss) -> list[TaskRecord]:
@@ -206,7 +203,7 @@ class WorkerFailures:
             self.fatal.on_loss(task, loss)
         failing = self._retries.on_node_lost([task for task in tasks if not self.fatal.holds_back(task)])
         # Otherwise the autoscaler would replace the node for a lease that no task needs.
-        self._dispatcher.lower_demand(lease.cls, self._dispatcher.demands)
+        self._dispatcher.lower_demand(lease.cls)
         return failing
 
     def _retry_after_crash(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None) -> list[TaskRecord]:

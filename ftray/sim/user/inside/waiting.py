@@ -87,7 +87,7 @@ def _awaited_objects(cluster: SimCluster) -> dict[Process, list[str]]:
     for process, core in cluster.cores():
         pending = [key for key, x in core.runtime.entries.items() if x.state is PENDING]
         awaited = [key for key in pending if core.runtime.entries[key].waiters] or pending
-        waits[process] = list(dict.fromkeys(core.objects.describe(key) for key in awaited[:100]))[:WAITS_MAX]
+        waits[process] = list(dict.fromkeys(core.describe(key) for key in awaited[:100]))[:WAITS_MAX]
     return waits
 
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from ftray.owner.effects import Effect
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.table import (
     COVERED,
@@ -16,7 +17,6 @@ from ftray.owner.references.table import (
     AckReturns,
     AddBorrower,
     BorrowLost,
-    Effect,
     Forgot,
     Freed,
     PinAtOwner,

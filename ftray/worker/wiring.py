@@ -5,9 +5,8 @@ Role: wiring, in workers. No component refers to `Execution`.
 
 from __future__ import annotations
 
-import logging
-import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray.base import system
@@ -16,23 +15,9 @@ from ftray.base.wire import messages
 from ftray.base.wire.durable_calls import split_key
 from ftray.base.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.base.wire.task_messages import PauseOutput
-from ftray.features.durable.caller.keeping import Keepers, KeptReferences
-from ftray.features.durable.caller.receipts import Receipts
-from ftray.features.succession.worker.crashed_callers import CrashedCallers
-from ftray.owner.shell.objects.access import ObjectAccess
+from ftray.owner.features import Feature
 from ftray.owner.shell.objects.waste_hints import LIBRARIES
-from ftray.owner.shell.rpc.function_table import FunctionTable
-from ftray.owner.shell.rpc.gcs_access import GcsAccess
-from ftray.owner.shell.rpc.liveness import Liveness
-from ftray.owner.shell.rpc.peers import Peers
-from ftray.owner.shell.rpc.raylet_client import RayletClient
-from ftray.owner.shell.runtime.callbacks import Callbacks
-from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
-from ftray.owner.shell.submission.cancellation import TaskCanceller
-from ftray.owner.shell.submission.costs import OwnerCosts
-from ftray.owner.shell.submission.placement_groups import GroupWatcher
-from ftray.owner.shell.submission.task_submitter import TaskSubmitter
+from ftray.owner.shell.owner import Owner
 from ftray.store.scoreboard import Scoreboard
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
@@ -66,61 +51,40 @@ from ftray.worker.execution.usage_meter import UsageMeter
 
 if TYPE_CHECKING:
     from ftray.base.wire import query_answers
-    from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer
-
-log = logging.getLogger("ftray.worker")
 
 
-class Execution:
-    """The executing components of one worker. Built in its main thread."""
+class Execution(Feature):
+    """The executing components of one worker. Built in its main thread, and attached to its owner.
+
+    The features above supply `start_tracing`, `start_durable`, and `hand_over`, which leaves this worker's objects to a
+    successor."""
 
     def __init__(
         self,
-        runtime: Runtime,
-        raylet: RayletClient,
-        gcs: GcsAccess,
-        liveness: Liveness,
-        peers: Peers,
-        function_table: FunctionTable,
-        objects: ObjectAccess,
-        callbacks: Callbacks,
-        submitter: TaskSubmitter,
-        actors: ActorSubmitter,
-        canceller: TaskCanceller,
-        ownership_transfer: Callable[[], OwnershipTransfer],
+        owner: Owner,
         output: OutputCapture,
-        report_tasks: Callable[[], None],
-        keepers: Keepers,
-        receipts: Receipts,
-        groups: GroupWatcher,
-        costs: OwnerCosts,
         scoreboard: Scoreboard | None,
+        start_tracing: Callable[[Execution], None],
+        start_durable: Callable[[Execution, messages.ActorCreation, LoadArguments], ActorMode],
+        hand_over: Callable[[Execution], None],
     ) -> None:
-        def start_tracing() -> None:
-            from ftray.features.tracing import trace_worker  # few jobs are traced
-
-            trace_worker(runtime, raylet, functions.task_name)
-
-        def start_durable(spec: messages.ActorCreation, load: LoadArguments) -> ActorMode:
-            from ftray.features.durable.actor.startup import Submitters, start_durable  # few actors are durable
-
-            kept = KeptReferences(runtime, peers, keepers, state.actor_id)
-            submitters = Submitters(function_table, submitter, actors, canceller, groups, receipts)
-            return start_durable(
-                runtime, host, receiver, replies, objects, raylet, gcs, liveness, peers, kept, submitters, spec, load
-            )
+        runtime = owner.runtime
+        raylet = owner.raylet
+        gcs = owner.gcs
+        liveness = owner.liveness
+        peers = owner.peers
+        objects = owner.objects
+        callbacks = owner.callbacks
+        submitter = owner.submitter
+        actors = owner.actors
 
         def return_task(reason: str) -> NoReturn:
             replies.send_leaving(runner.current()[0])
             state.retire(reason)
             shutdown.exit()
 
-        def user_function(call: messages.PushTask | messages.PushActorTask) -> str:
-            code = functions.loaded.get(call.function_id) if isinstance(call, messages.PushTask) else state.actor_class
-            return "" if module_name_of(code).startswith(LIBRARIES) else split_key(functions.task_name(call))[0]
-
         def report() -> None:
-            report_tasks()
+            owner.unfinished_tasks.report_exit()
             libraries.report()
 
         def on_prepare_exit(message: messages.PrepareExit) -> None:
@@ -129,23 +93,13 @@ class Execution:
         def on_settle(message: SettleLease) -> None:
             replies.when_settled(lambda: raylet.send(LeaseSettled(message.lease_id)))
 
-        def on_inherit(message: messages.BecomeSuccessor, payload: bytes) -> None:
-            try:
-                ownership_transfer().restore(message, payload)
-            except (pickle.UnpicklingError, EOFError, ValueError) as error:  # No raylet has looked inside the payload.
-                log.error("a successor cannot read the state of its predecessor: %r", error)
-                system.exit_now(1)
-            state.lingers = True
-            receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
-
         self.receiver = receiver = TaskReceiver(runtime, liveness, output, scoreboard)
         self.state = state = WorkerState(receiver.wake)
         libraries = LibraryWatch(runtime, state, raylet, return_task)
-        self.functions = functions = FunctionCache(runtime, function_table, callbacks)
+        self.functions = functions = FunctionCache(runtime, owner.functions, callbacks)
         self.events = events = TaskEvents(runtime.config.task_events_max, functions.task_name)
-        self.cpu = cpu = CpuRelease(
-            runtime, state, receiver, events, raylet, peers, AttemptReports(runtime, state, costs)
-        )
+        self._reports = AttemptReports(runtime, state, owner.task_manager.costs)
+        self.cpu = cpu = CpuRelease(runtime, state, receiver, events, raylet, peers, self._reports)
         self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)
         self.replies = replies = ReplySender(runtime, state, receiver, owned, events)
         clock = AttemptClock()
@@ -153,10 +107,8 @@ class Execution:
         peers.router.register(PauseOutput, lambda link, message: pauses.on_request(message))
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock, pauses)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
-        arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
-        objects.waste.user_function = user_function
+        self._arguments = arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
         deferred = DeferredCalls(runtime, state, receiver, objects)
-        self.callers = CrashedCallers(runtime, state, receiver, objects)
         migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime,
@@ -170,7 +122,7 @@ class Execution:
             output,
             raylet,
             submitter.leave,
-            lambda: ownership_transfer().hand_over(receiver.callers, owned.leaves_pins()),
+            partial(hand_over, self),
             report,
         )
         directory = WorkerDirectory(runtime)
@@ -199,11 +151,13 @@ class Execution:
             functions,
             raylet,
             peers,
-            canceller,
+            owner.canceller,
             deferred,
         )
-        setup = JobSetup(runtime, raylet, functions, output, libraries, directory, receiver.post, start_tracing)
-        host = ActorHost(
+        setup = JobSetup(
+            runtime, raylet, functions, output, libraries, directory, receiver.post, partial(start_tracing, self)
+        )
+        self.host = host = ActorHost(
             runtime,
             state,
             receiver,
@@ -227,7 +181,7 @@ class Execution:
             raylet,
             libraries,
             directory,
-            start_durable,
+            partial(start_durable, self),
             peers,
             scoreboard,
         )
@@ -260,13 +214,33 @@ class Execution:
         router.register(messages.LeaseOwnerDied, lambda message: cancels.on_owner_dead(message.owner))
         router.register(SettleLease, on_settle)
         router.register(messages.PrepareExit, on_prepare_exit)
-        router.register_with_payload(messages.BecomeSuccessor, on_inherit)
         router.register_with_payload(messages.CreateActor, receiver.on_create_actor)
         from_peers = peers.router
         from_peers.register(messages.PeerPong, lambda link, message: cpu.on_pong(message))
         from_peers.register(messages.RecallTasks, lambda link, message: cpu.on_recall(message))
         from_peers.register(messages.StreamRead, lambda link, message: generators.on_stream_read(message))
         from_peers.register(messages.CancelTask, lambda link, message: cancels.on_cancel(message, link.peer.worker_id))
+        runtime.features.attach(self)
+
+    def block_task(self, waiter: Any, timeout_s: float | None, object_ids: Iterable[bytes] | None) -> bool:
+        return self.cpu.block(waiter, timeout_s, object_ids)
+
+    def upcoming_arguments(self) -> Iterable[bytes]:
+        return self._arguments.upcoming()
+
+    def user_function(self, call: messages.PushTask | messages.PushActorTask) -> str:
+        loaded = self.functions.loaded
+        code = loaded.get(call.function_id) if isinstance(call, messages.PushTask) else self.state.actor_class
+        return "" if module_name_of(code).startswith(LIBRARIES) else split_key(self.functions.task_name(call))[0]
+
+    def on_reply_allowed(self, token: Any) -> None:
+        self.replies.on_registered(token)
+
+    def before_cost_report(self) -> None:
+        self._reports.hand_over()
+
+    def on_node_dead(self, node_id: bytes, why: str) -> None:
+        self.receiver.on_node_dead(node_id, why)
 
     def usage(self) -> query_answers.LoneTask:
         return self._meter.answer()
