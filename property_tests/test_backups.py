@@ -6,9 +6,11 @@ import itertools
 
 from hypothesis import given
 from hypothesis import strategies as st
+from support.effects import queued
 
 from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.effects import CancelAttempt, Push
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.retries import Retries
 from ftray.owner.tasks.speculation import Backups
@@ -23,7 +25,7 @@ class Owner:
 
     def __init__(self):
         self.dispatcher = TaskDispatcher(TaskTable(), 256, 100, 4000.0)
-        self.backups = Backups(self.dispatcher, lambda task: task.num_returns < 0)
+        self.backups = Backups(self.dispatcher, lambda task, silent: False)
         self.retries = Retries(self.dispatcher, lambda: False)
         self.retries.has_peers = True
         self.cls = self.dispatcher.class_for("c", {"CPU": 1.0}, "f")
@@ -60,8 +62,9 @@ class Owner:
         return None
 
     def push(self):
-        while self.dispatcher.pushes:
-            lease, record = self.dispatcher.pushes.pop(0)
+        while pushes := queued(self.dispatcher, Push):
+            self.dispatcher.effects.remove(pushes[0])
+            lease, record = pushes[0].lease, pushes[0].task
             if record.original is not None and not self.backups.on_push(lease, record):
                 self.dispatcher.take_back(lease, record)
             else:
@@ -178,10 +181,10 @@ def test_the_first_result_counts_and_the_other_attempts_are_cancelled():
         second = owner.grant(b"b")
         owner.toggle(b"b")
         leases = [first, second, owner.grant(b"c")]
-        assert not owner.backups.cancels
+        assert not queued(owner.dispatcher, CancelAttempt)
         owner.returns(leases.pop(winner))
         assert owner.outcomes[task] == NODES[winner]
-        assert [(each.lease, each.force, each.recursive) for each in owner.backups.cancels] == [
+        assert [(each.lease, each.force, each.recursive) for each in queued(owner.dispatcher, CancelAttempt)] == [
             (lease, False, False) for lease in leases
         ]
 

@@ -11,10 +11,12 @@ from typing import Any
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.effects import take, take_changes
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.effects import Push, Recall, Unstarted
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED, QUEUED, SENT
 from ftray.owner.tasks.table import TaskTable
@@ -152,25 +154,22 @@ class Cancelling(RuleBasedStateMachine):
         self.ended.add(task_id)
 
     def push(self) -> None:
-        for lease, task in self.dispatcher.pushes:
+        for push in take(self.dispatcher, Push):
+            lease, task = push.lease, push.task
             assert not task.cancelled, "a cancelled task was pushed"
             assert not lease.ending, "pushed to a worker that is about to die"
             assert task.task_id not in self.running
             assert task.task_id in self.tasks
             self.running[task.task_id] = lease
-        self.dispatcher.pushes.clear()
-        for task in self.dispatcher.ended:
-            assert task.cancelled
-            self.end(task.task_id)
-        self.dispatcher.ended.clear()
-        for lease_id in self.dispatcher.returns:
+        for effect in take(self.dispatcher, Unstarted):
+            assert effect.task.cancelled
+            self.end(effect.task.task_id)
+        take(self.dispatcher, Recall)
+        changes = take_changes(self.dispatcher)
+        for lease_id in changes.returns:
             assert lease_id not in {lease.lease_id for lease in self.running.values()}
-        self.dispatcher.returns.clear()
-        self.dispatcher.recalls.clear()
-        for changes in (self.dispatcher.demands, self.dispatcher.lagging):
-            for cls in changes.values():
-                cls.sent_want = cls.want
-            changes.clear()
+        for cls in changes.demands.values():
+            cls.sent_want = cls.want
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 

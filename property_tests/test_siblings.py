@@ -5,9 +5,11 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.effects import take, take_changes
 
 from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.effects import Push, Recall
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED
 from ftray.owner.tasks.table import TaskTable
@@ -36,17 +38,16 @@ class World:
     def talk(self) -> None:
         owner = self.owner
         node = self.node
-        for cls in {**owner.lagging, **owner.demands}.values():
+        changes = take_changes(owner)
+        for cls in changes.demands.values():
             node.set_demand(b"o", cls.class_id, cls.want, cls.resources)
-        for lease_id in owner.returns:
+        for lease_id in changes.returns:
             node.end_lease(lease_id)
-        for lease_id, amounts in owner.shrunk.items():
+        for lease_id, amounts in changes.shrunk.items():
             node.shrink(lease_id, amounts)
-        recalls = owner.recalls[:]
-        for effects in (owner.lagging, owner.demands, owner.returns, owner.shrunk, owner.pushes, owner.recalls):
-            effects.clear()
-        for lease, task_ids in recalls:
-            owner.on_tasks_returned(lease, task_ids, False)
+        take(owner, Push)
+        for recall in take(owner, Recall):
+            owner.on_tasks_returned(recall.lease, recall.task_ids, False)
         for grant in node.dispatch(self.now_ms, 64):
             assert isinstance(grant, Grant)
             self.grants += 1

@@ -171,7 +171,7 @@ class Feature:
         """Frequent: `SealObject` is sent."""
 
     def on_objects_changed(self, object_ids: Iterable[bytes]) -> None:
-        """These owned objects have another size, or other durable actors among their borrowers."""
+        """Owned objects have another size, or other durable actors among their borrowers."""
 
     def on_value_lost(self, object_id: bytes, is_withdrawn: bool) -> None:
         """An owned object that had a value is pending again. `is_withdrawn`: the next value may differ."""
@@ -315,20 +315,26 @@ class Features(Feature):
             self.attach(feature)
 
     def attach(self, feature: Feature) -> None:
-        """Adds the hooks that the feature's own class defines, in place of an earlier feature of that class."""
+        """Adds a feature, in place of an earlier one of its class."""
         self._attached[type(feature)] = feature
         features = self._attached.values()
-        for name in HOOKS.intersection(vars(type(feature))):
-            hooks = [getattr(each, name) for each in features if name in vars(type(each))]
+        for name in _hooks_of(feature):
+            hooks = [getattr(each, name) for each in features if _overrides(each, name)]
             setattr(self, name, hooks[0] if len(hooks) == 1 else partial(_call_each, hooks))
         self.watches_all = any(each.watches_all for each in features)
-        self.interests[:] = [x.watches_all or x.watched for x in features if x.watches_all or x.watched is not _NONE]
+        interested = [each for each in features if each.watches_all or each.watched is not Feature.watched]
+        self.interests[:] = [each.watches_all or each.watched for each in interested]
 
     def watch_any(self, ids: Set[bytes]) -> bool:
         return self.watches_all or any(each and not ids.isdisjoint(each) for each in self.interests)
 
 
-_NONE = Feature.watched
+def _hooks_of(feature: Feature) -> frozenset[str]:
+    return HOOKS.intersection(name for base in type(feature).__mro__ if base is not Feature for name in vars(base))
+
+
+def _overrides(feature: Feature, name: str) -> bool:
+    return getattr(type(feature), name) is not getattr(Feature, name)
 
 
 def _call_each(hooks: list[Callable[..., Any]], *arguments: object) -> Any:

@@ -74,9 +74,6 @@ PUBLIC_MODULES = {
 PART_OF = {"exceptions": "base", "runtime_env": "base", "demo": "chaos"}
 
 EXCEPTIONS: list[tuple[str, str]] = [
-    ("owner", "features"),
-    ("owner", "worker"),
-    ("worker", "features"),
 ]
 """Pairs of an importer and what it may import although that lies above it."""
 
@@ -315,10 +312,10 @@ def test_a_planted_cycle_is_found() -> None:
         ("ftray.gcs.raft.elections", "from ftray.gcs.raft.log import RaftLog", "ftray.gcs.raft.log"),
         # layers
         ("ftray.owner.tasks.records", "import ftray.raylet.scheduling", "ftray.raylet.scheduling"),
-        ("ftray.features.core", "def f():\n    from ftray.raylet import raylet", "ftray.raylet.raylet"),
-        ("ftray.features.core", 'import_module("ftray.raylet")', "ftray.raylet"),
-        ("ftray.features.core", "from ftray import get", "ftray"),
-        ("ftray.features.core", "if TYPE_CHECKING:\n    import ftray.features", "ftray.features"),
+        ("ftray.owner.shell.owner", "def f():\n    from ftray.raylet import raylet", "ftray.raylet.raylet"),
+        ("ftray.owner.shell.owner", 'import_module("ftray.raylet")', "ftray.raylet"),
+        ("ftray.owner.shell.owner", "from ftray import get", "ftray"),
+        ("ftray.owner.shell.owner", "if TYPE_CHECKING:\n    import ftray.features", "ftray.features"),
         ("ftray.owner.shell.rpc.liveness", "import ftray.owner.shell.objects", "ftray.owner.shell.objects"),
         ("ftray.raylet.drain.draining", "from ftray.raylet.raylet import Raylet", "ftray.raylet.raylet"),
         ("ftray.exceptions", "import ftray.gcs", "ftray.gcs"),

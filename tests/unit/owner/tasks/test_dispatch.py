@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from support.effects import queued, take
 
 from ftray.base.wire.placement import labels_of
 from ftray.base.wire.task_messages import TaskOptions
 from ftray.owner.tasks.dispatch import UNNEEDED_MAX, ClassQueue, Lease, TaskDispatcher
+from ftray.owner.tasks.effects import Push, Recall, Unstarted
 from ftray.owner.tasks.policy import OwnerPolicy
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import QUEUED
@@ -45,8 +47,7 @@ class Setup:
         return sum(task.state is QUEUED for task in self.dispatcher.tasks.by_id.values())
 
     def pushed(self) -> list[tuple[int, bytes]]:
-        pushes = [(lease.lease_id, task.task_id) for lease, task in self.dispatcher.pushes]
-        self.dispatcher.pushes.clear()
+        pushes = [(each.lease.lease_id, each.task.task_id) for each in take(self.dispatcher, Push)]
         return pushes
 
 
@@ -55,18 +56,20 @@ def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_
     setup = Setup(leases=1)
     dispatcher = setup.dispatcher
     setup.submit()
-    while setup.grant(once).lease_id in dispatcher.returns:  # The raylet counts no lease, and sees a demand of one.
-        assert len(dispatcher.returns) <= UNNEEDED_MAX
-    assert len(dispatcher.returns) == UNNEEDED_MAX
+    while (
+        setup.grant(once).lease_id in dispatcher.changes.returns
+    ):  # The raylet counts no lease, and sees a demand of one.
+        assert len(dispatcher.changes.returns) <= UNNEEDED_MAX
+    assert len(dispatcher.changes.returns) == UNNEEDED_MAX
     for _ in range(3):
         kept = setup.leases[-1].lease_id
         dispatcher.tick(1)
-        assert kept not in dispatcher.returns
+        assert kept not in dispatcher.changes.returns
         dispatcher.tick(1)
-        assert (dispatcher.returns[-1], setup.cls.want) == (kept, 1)
+        assert (dispatcher.changes.returns[-1], setup.cls.want) == (kept, 1)
         setup.grant()
     dispatcher.reclaim(0)
-    assert dispatcher.returns[-1] == setup.leases[-1].lease_id
+    assert dispatcher.changes.returns[-1] == setup.leases[-1].lease_id
 
 
 @pytest.mark.parametrize("end", ["exit", "death"])
@@ -80,12 +83,12 @@ def test_the_demand_for_a_replacement_that_never_comes_only_lingers(end: str) ->
         dispatcher.lost(setup.leases[0])
     assert dispatcher.tick(1) and setup.cls.want == 1
     assert not dispatcher.tick(1) and setup.cls.want == 0
-    assert setup.cls in dispatcher.demands.values()
+    assert setup.cls in dispatcher.changes.demands.values()
 
 
 def test_a_class_without_demand_keeps_no_lease() -> None:
     setup = Setup()
-    assert [setup.grant().lease_id for _ in range(2 * UNNEEDED_MAX)] == setup.dispatcher.returns
+    assert [setup.grant().lease_id for _ in range(2 * UNNEEDED_MAX)] == setup.dispatcher.changes.returns
 
 
 def test_demand_is_declared_with_the_queue_and_doubles() -> None:
@@ -93,10 +96,10 @@ def test_demand_is_declared_with_the_queue_and_doubles() -> None:
     wants = []
     for _ in range(20):
         setup.submit()
-        if setup.dispatcher.demands:
+        if setup.dispatcher.changes.demands:
             wants.append(setup.cls.want)
             setup.cls.sent_want = setup.cls.want
-            setup.dispatcher.demands.clear()
+            setup.dispatcher.changes.demands.clear()
     assert wants == [1, 2, 3, 4, 8, 16]
     assert setup.cls.want == 20
     assert setup.dispatcher.lagging  # and is sent when the caller blocks
@@ -146,8 +149,8 @@ def workers_after(seconds: float, waits: bool, workers_max: int = 10_000, one_en
     for tick in range(1, int(seconds * 10)):
         while len(setup.cls.leases) < setup.cls.want:
             setup.grant()
-        for lease, _ in setup.dispatcher.pushes if waits else ():
-            setup.dispatcher.on_tasks_returned(lease, (), blocked=True)
+        for push in queued(setup.dispatcher, Push) if waits else ():
+            setup.dispatcher.on_tasks_returned(push.lease, (), blocked=True)
         setup.pushed()
         setup.dispatcher.tick(1)
         policy.tick()
@@ -203,9 +206,9 @@ def test_tasks_queued_behind_a_stuck_task_are_recalled() -> None:
         setup.submit()
     setup.pushed()
     setup.dispatcher.tick(100)
-    assert not setup.dispatcher.recalls  # the first tick only looks
+    assert not queued(setup.dispatcher, Recall)  # the first tick only looks
     setup.dispatcher.tick(100)
-    assert setup.dispatcher.recalls == [(setup.leases[0], (b"t3", b"t4"))]
+    assert queued(setup.dispatcher, Recall) == [Recall(setup.leases[0], (b"t3", b"t4"))]
     setup.dispatcher.on_tasks_returned(setup.leases[0], (b"t3", b"t4"), False)
     assert not setup.pushed()  # the lease stays blocked until its head is done
     other = setup.grant()
@@ -260,7 +263,7 @@ def test_an_idle_lease_goes_back_after_lingering_and_demand_falls() -> None:
     setup.dispatcher.done(setup.leases[0], b"t1", 10)
     for _ in range(4):
         setup.dispatcher.tick(3)
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
     assert setup.cls.want == 0
     assert not setup.dispatcher.leases
 
@@ -272,9 +275,9 @@ def test_reclaim_returns_idle_leases_at_once_and_busy_ones_when_done() -> None:
     busy = next(lease for lease in setup.leases if lease.inflight)
     setup.dispatcher.reclaim(busy.lease_id)
     idle = next(lease for lease in setup.leases if lease is not busy)
-    assert setup.dispatcher.returns == [idle.lease_id]
+    assert setup.dispatcher.changes.returns == [idle.lease_id]
     setup.dispatcher.done(busy, b"t1", 10)
-    assert setup.dispatcher.returns == [idle.lease_id, busy.lease_id]
+    assert setup.dispatcher.changes.returns == [idle.lease_id, busy.lease_id]
 
 
 def test_a_lease_that_is_recalled_before_it_is_granted_runs_one_task() -> None:
@@ -286,21 +289,21 @@ def test_a_lease_that_is_recalled_before_it_is_granted_runs_one_task() -> None:
     lease = setup.grant()
     assert lease.lease_id == 1
     assert setup.pushed() == [(1, b"t1")]
-    assert not setup.dispatcher.returns
+    assert not setup.dispatcher.changes.returns
     setup.dispatcher.done(lease, b"t1", 10)
     assert not setup.pushed()
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
     setup.dispatcher.cancel_queued(setup.cls.queue[0])
     setup.dispatcher.reclaim(2)
     setup.cls.want = 1
     assert setup.grant().lease_id == 2
-    assert setup.dispatcher.returns == [1, 2]  # without a task it goes straight back
+    assert setup.dispatcher.changes.returns == [1, 2]  # without a task it goes straight back
 
 
 def test_an_unneeded_grant_is_returned_at_once() -> None:
     setup = Setup()
     lease = setup.grant()
-    assert setup.dispatcher.returns == [lease.lease_id]
+    assert setup.dispatcher.changes.returns == [lease.lease_id]
 
 
 def test_a_worker_that_leaves_gets_nothing_more_and_costs_no_retry() -> None:
@@ -313,7 +316,7 @@ def test_a_worker_that_leaves_gets_nothing_more_and_costs_no_retry() -> None:
     task = setup.dispatcher.leaving(setup.leases[0], b"t2")
     assert task is not None
     assert task.task_id == b"t2"
-    assert not setup.dispatcher.returns  # it ends with its worker, which must not be leased to others meanwhile
+    assert not setup.dispatcher.changes.returns  # it ends with its worker, which must not be leased to others meanwhile
     lease = setup.grant()
     pushed = setup.pushed()
     assert [task_id for _, task_id in pushed] == [b"t3", b"t4"]
@@ -344,7 +347,7 @@ def test_when_all_are_cancelled_a_lease_goes_straight_back() -> None:
     assert setup.cls.want == 0
     assert setup.dispatcher.lagging  # the raylet is notified
     setup.grant()
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
 
 
 def test_a_long_queue_of_cancelled_tasks_does_not_stay() -> None:
@@ -364,7 +367,7 @@ def test_a_cancelled_task_that_comes_back_is_not_queued_again() -> None:
     setup.pushed()
     tasks[1].cancelled = True
     setup.dispatcher.on_tasks_returned(setup.leases[0], (b"t3", b"t4"), True)
-    assert setup.dispatcher.ended == [tasks[1]]
+    assert queued(setup.dispatcher, Unstarted) == [Unstarted(tasks[1])]
     setup.dispatcher.done(setup.leases[0], b"t2", 10)
     assert setup.pushed() == [(1, b"t4")]
 
@@ -384,7 +387,7 @@ def test_a_worker_that_is_ended_on_purpose_gets_nothing_and_its_tasks_are_not_su
     setup.dispatcher.reclaim(lease.lease_id)
     for _ in range(10):
         setup.dispatcher.tick(1)
-    assert not setup.dispatcher.returns  # it ends with its worker
+    assert not setup.dispatcher.changes.returns  # it ends with its worker
     lost = setup.dispatcher.lost(lease)
     assert [(task.task_id, task.solo) for task in lost] == [(b"t3", False)]
 
@@ -422,9 +425,9 @@ def test_an_ended_worker_that_was_reclaimed_is_returned_when_it_is_spared() -> N
     setup.dispatcher.end_worker(lease)
     setup.dispatcher.reclaim(lease.lease_id)
     setup.dispatcher.done(lease, b"t1", 10)
-    assert not setup.dispatcher.returns
+    assert not setup.dispatcher.changes.returns
     setup.dispatcher.spare_worker(lease)
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
 
 
 def test_an_infeasible_class_fails_only_uncancelled_tasks() -> None:
@@ -448,13 +451,13 @@ def test_a_worker_that_owns_objects_runs_only_its_own_function() -> None:
     dispatcher = setup.dispatcher
     lease = setup.leases[0]
     dispatcher.owns(lease)
-    assert dispatcher.recalls == [(lease, (b"t3",))]  # it may have been on its way when the worker looked
+    assert queued(dispatcher, Recall) == [Recall(lease, (b"t3",))]  # it may have been on its way when the worker looked
     dispatcher.on_tasks_returned(lease, (b"t3",), False)
     assert not setup.pushed() and lease.closing
     dispatcher.done(lease, b"t1", 10)
-    assert not dispatcher.returns
+    assert not dispatcher.changes.returns
     dispatcher.done(lease, b"t2", 10)
-    assert dispatcher.returns == [1] and setup.cls.want == 1
+    assert dispatcher.changes.returns == [1] and setup.cls.want == 1
     clean = setup.grant()
     assert setup.pushed() == [(clean.lease_id, b"t3")]
 
@@ -470,9 +473,9 @@ def test_a_worker_that_owns_something_is_kept_by_a_program_of_one_function() -> 
         assert setup.pushed() == [(1, b"t%d" % number)]
     setup.dispatcher.done(setup.leases[0], b"t9", 10)
     setup.dispatcher.owns(setup.leases[0])  # idle: the next task may be any
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
     setup.dispatcher.owns(setup.leases[0])  # about an ended lease
-    assert setup.dispatcher.returns == [1]
+    assert setup.dispatcher.changes.returns == [1]
 
 
 def test_stragglers_are_reported_when_nothing_else_waits() -> None:
@@ -483,15 +486,15 @@ def test_stragglers_are_reported_when_nothing_else_waits() -> None:
     first, second = setup.leases
     for _ in range(20):
         setup.dispatcher.tick(5)
-    assert not setup.dispatcher.stragglers, "how long it usually takes is not known"
+    assert not list(setup.dispatcher.stragglers()), "how long it usually takes is not known"
     setup.dispatcher.done(second, other.task_id, 100_000)
     waiting = [setup.submit(), setup.submit()]
     setup.dispatcher.tick(5)
-    assert not setup.dispatcher.stragglers, "others wait for a lease"
+    assert not list(setup.dispatcher.stragglers()), "others wait for a lease"
     for task in waiting:
         setup.dispatcher.done(second, task.task_id, 100_000)
     setup.dispatcher.tick(5)
-    assert setup.dispatcher.stragglers == [(first, long)]
+    assert list(setup.dispatcher.stragglers()) == [(first, long)]
 
 
 def test_a_second_run_is_queued_for_other_nodes() -> None:
@@ -518,6 +521,6 @@ def test_a_task_of_a_removed_group_is_noticed_although_an_old_demand_covers_it()
     setup = Setup(leases=1)
     setup.cls.group_removed = "by request"
     setup.dispatcher.lost(setup.leases[0])
-    setup.dispatcher.demands.clear()
+    setup.dispatcher.changes.demands.clear()
     setup.submit()
-    assert list(setup.dispatcher.demands.values()) == [setup.cls]
+    assert list(setup.dispatcher.changes.demands.values()) == [setup.cls]

@@ -6,10 +6,12 @@ import itertools
 import random
 
 import pytest
+from support.effects import queued
 
 from ftray.base.wire.messages import TaskFailed
 from ftray.base.wire.task_messages import TaskOptions
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
+from ftray.owner.tasks.effects import BrokenNode
 from ftray.owner.tasks.node_failures import FORGET_MS
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.retries import Retries
@@ -59,7 +61,7 @@ class Run:
 
     @property
     def reported(self):
-        return {report.node_id for report in self.retries.nodes.reports}
+        return {report.node_id for report in queued(self.dispatcher, BrokenNode)}
 
     def grant(self, node_id):
         for cls in reversed(self.dispatcher.by_id.values()):

@@ -92,7 +92,7 @@ def test_an_owner_forgets_idle_classes_and_gives_them_new_ids_on_reuse() -> None
     assert dispatcher.classes_max == CLASSES_KEPT and dispatcher.withdraw(idle.class_id) == []
     dispatcher.enqueue(TaskRecord(b"2", function, 1, 0, cls=idle))
     assert idle.class_id != former and not idle.declared
-    assert dispatcher.by_id[idle.class_id] is dispatcher.demands[idle.class_id] is idle
+    assert dispatcher.by_id[idle.class_id] is dispatcher.changes.demands[idle.class_id] is idle
 
 
 def test_leases_that_are_asked_back_after_their_return_do_not_pile_up() -> None:
