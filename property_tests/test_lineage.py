@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
-from support.plugins.hypothesis_profiles import sequences, until_found
+from support.plugins.hypothesis_profiles import SEQUENCES, sequences, until_found
 
 from ftray.owner.lineage.table import Lineage, LineageEntry
 
@@ -130,4 +130,4 @@ def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.M
 
     monkeypatch.setattr(Lineage, "_check", look)
     with pytest.raises(AssertionError):
-        run_state_machine_as_test(Tasks, settings=until_found(200))
+        run_state_machine_as_test(Tasks, settings=until_found(SEQUENCES))

@@ -1,19 +1,22 @@
-"""Reference counting between processes: hypothesis chooses the events in `reference_world`, and its model checks them.
+"""Reference counting between processes: events in `reference_world`, which its model checks.
 
-Canaries: tables with a planted bug, each of which the machine must catch. Some of these races take a dozen steps in the
-right order, so a canary may start in the middle (`openings`); the real table starts there, too, now and then.
+Two searches choose the events. Seeded walks are many and short, and prefer the steps that make races. hypothesis's
+examples are few, but shrink. Each planted bug must be found by the walks of an ordinary run. Some races take a dozen
+steps in the right order, so both searches may start in the middle (`openings`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from random import Random
 from typing import Any
 
 import pytest
+from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from support.models.reference_world import Message, Violation, World, chain, circle, empty, twice
-from support.plugins.hypothesis_profiles import sequences, until_found
+from support.plugins.hypothesis_profiles import sequences
 
 from ftray.owner.references.outbox import Outbox
 from ftray.owner.references.table import (
@@ -61,14 +64,14 @@ class References(RuleBasedStateMachine):
     """Processes without crashes."""
 
     table: type[ReferenceTable] = ReferenceTable
-    processes = PROCESSES
     audit = True
     outbox: type[Outbox[Message]] = Outbox
     kind: type[World] = World
     openings: tuple[Callable[[World], None], ...] = (empty, chain, circle)
 
-    def __init__(self) -> None:
+    def __init__(self, processes: int = PROCESSES) -> None:
         super().__init__()
+        self.processes = processes
         self.world = self.kind(self.table, self.processes, self.audit, self.outbox)
         self.eager = False
         self.slow = (0, 0)
@@ -238,7 +241,70 @@ for between in (TestReferencesWithCrashes, TestReferencesWithBreaks, TestReferen
 del between
 
 
-# Canaries
+# Seeded walks
+
+WALKS = 20 * settings.default.max_examples
+WEIGHTS = {
+    "put": 1.0, "drop": 2.0, "drop_all": 0.7, "submit": 2.0, "finish": 2.0, "call": 2.0, "fetch": 1.5, "deliver": 2.0,
+    "rush": 0.7, "probe": 0.7, "crash": 0.3, "sever": 0.7, "succeed": 0.7,
+}  # fmt: skip
+FAULTS = ("crash", "sever", "succeed")
+OPENINGS = (empty, chain, chain, circle, twice)
+STEPS = (4, 8, 16, 32)
+LATE_KINDS = ("", "", "add", "add", "add", "added", "ack", "remove")
+"""The kinds of message that a run delays on all links. Most races are between a registration and something else."""
+
+
+def draw_arguments(action: str, rng: Random) -> tuple[Any, ...]:
+    """Arguments that prefer the newest references, which are most likely not to be registered yet."""
+    at, other, number = (rng.randrange(12) for _ in range(3))
+    newest, next_newest = rng.choices(range(4), (8, 3, 2, 1), k=2)
+    some = [newest, next_newest][: rng.choice((1, 1, 2))]
+    any_or_none = some if rng.random() < 0.6 else []
+    keep = rng.randrange(4)
+    flag = rng.random() < 0.4
+    return {
+        "put": (at, any_or_none),
+        "drop": (at, number),
+        "drop_all": (at,),
+        "submit": (at, other, some, flag),
+        "finish": (number, keep, any_or_none, flag),
+        "call": (at, other, newest, keep, any_or_none, flag),
+        "fetch": (at, newest, flag),
+        "deliver": (number, 1 + keep),
+        "crash": (at, number),
+        "sever": (at, other, number),
+        "succeed": (at, number),
+    }.get(action, ())
+
+
+def walk(seed: int, machine: type[ReferencesWithHeirs] = ReferencesWithHeirs) -> None:
+    """One run, with weights of its own for the actions. Each kind of fault is absent from half of the runs."""
+    rng = Random(seed)
+    run = machine(processes=rng.choice((3, 3, 4)))
+    weights = [weight * rng.choice((0, 2) if action in FAULTS else (0.2, 1, 3)) for action, weight in WEIGHTS.items()]
+    run.world.late_kind = rng.choice(LATE_KINDS)
+    run.begin(run.openings.index(rng.choice(OPENINGS)), rng.random() < 0.5, rng.randrange(12), rng.randrange(12))
+    for action in rng.choices(list(WEIGHTS), weights, k=rng.choice(STEPS)):
+        getattr(run, action)(*draw_arguments(action, rng))
+        run.sound()
+    run.teardown()
+
+
+def search(first_seed: int, machine: type[ReferencesWithHeirs] = ReferencesWithHeirs) -> None:
+    for seed in range(first_seed, first_seed + WALKS):
+        try:
+            walk(seed, machine)
+        except Exception as error:
+            error.add_note(f"walk({seed}) repeats this")
+            raise
+
+
+def test_seeded_walks_keep_all_promises() -> None:
+    search(0 if settings.default.derandomize else Random().getrandbits(32))
+
+
+# Planted bugs
 
 
 class RepliesBeforeAck(ReferenceTable):
@@ -384,33 +450,33 @@ class HearsAfterItHasLeft(World):
                 self.deliver(source, target)
 
 
-@pytest.mark.parametrize(
-    ("bug", "machine", "opening"),
-    [
-        (RepliesBeforeAck, References, empty),
-        (FreesWithHandoffsPending, References, empty),
-        (AcksBeforeRegistered, References, chain),
-        (DropsOuterWhileRegistering, References, chain),
-        (ForgetsWhileRegistering, References, empty),
-        (TrustsOtherTask, References, circle),
-        (LeavesItToNobody, References, circle),
-        (ForgetsToAckForDroppedResult, References, empty),
-        (RegistersOnlyLocalRefs, References, empty),
-        (KeepsDeadBorrowers, ReferencesWithCrashes, chain),
-        (KeepsHandoffsToTheDead, ReferencesWithCrashes, chain),
-        (WaitsForDeadOwner, ReferencesWithCrashes, chain),
-        (AsksForNothingAnew, ReferencesWithBreaks, chain),
-        (TellsEverythingAgain, ReferencesWithBreaks, twice),
-        (TellsNothingAgain, ReferencesWithBreaks, twice),
-        (HearsAfterItHasLeft, ReferencesWithHeirs, empty),
-    ],
+BUGS = (
+    RepliesBeforeAck,
+    FreesWithHandoffsPending,
+    AcksBeforeRegistered,
+    DropsOuterWhileRegistering,
+    ForgetsWhileRegistering,
+    TrustsOtherTask,
+    LeavesItToNobody,
+    ForgetsToAckForDroppedResult,
+    RegistersOnlyLocalRefs,
+    KeepsDeadBorrowers,
+    KeepsHandoffsToTheDead,
+    WaitsForDeadOwner,
+    AsksForNothingAnew,
+    TellsEverythingAgain,
+    TellsNothingAgain,
+    HearsAfterItHasLeft,
 )
-@pytest.mark.slow
-def test_planted_bug_is_caught(bug: type[Any], machine: type[References], opening: Callable[[World], None]) -> None:
+
+
+def with_bug(bug: type[Any]) -> type[ReferencesWithHeirs]:
     # The model has to detect it, so the tables do not check themselves.
     part = "table" if issubclass(bug, ReferenceTable) else "kind" if issubclass(bug, World) else "outbox"
-    attributes = {part: bug, "processes": 3, "openings": (opening,), "audit": False}
-    canary = type("Canary", (machine,), attributes)
+    return type("Planted", (ReferencesWithHeirs,), {part: bug, "audit": False})
 
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_planted_bug_is_caught(bug: type[Any]) -> None:
     with pytest.raises(Violation):
-        run_state_machine_as_test(canary, settings=until_found(4_000, steps=25))
+        search(0, with_bug(bug))

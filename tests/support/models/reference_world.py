@@ -114,6 +114,8 @@ class World:
         self.tokens = 0
         self.audit = audit
         self.broken = False
+        self.late_kind = ""
+        """While some link is slow, so is each whose next message has this kind."""
 
     # Plumbing
 
@@ -484,6 +486,8 @@ class World:
             moving = False
             for link, messages in list(self.links.items()):
                 while link != slow and messages and self.processes[link[1]].alive:
+                    if slow is not None and messages[0].kind == self.late_kind:
+                        break
                     busy = moving = True
                     self.deliver(*link)
                     self.check()
