@@ -2,8 +2,8 @@
 
 Role: wiring. This is the only place where a node meets them: `ftray/raylet/` imports none.
 
-Rules: a feature is imported after the fork server is forked, which does not need it. A node that a driver has started
-for itself imports the replicas of durable actors when it first needs them, and any node so imports the gateway.
+Rules: a feature is imported after the fork server is forked, which does not need it. The gateway is imported for its
+first client. In a local session and on a driver's private node, so are the replicas of durable actors.
 """
 
 from __future__ import annotations
@@ -40,14 +40,17 @@ class NodeFeatures:
         return self.succession
 
     def read_has_state(self, actor_id: bytes, done: Callable[[bool], None]) -> None:
-        from ftray.features.durable.replication.directory import Directory
-
-        Directory(self._node.gcs, actor_id, "").read_has_state(done)
+        try:
+            from ftray.features.durable.replication.directory import Directory
+        except OSError:  # No descriptor is left. This answer never gives a state up.
+            done(True)
+        else:
+            Directory(self._node.gcs, actor_id, "").read_has_state(done)
 
     def attach(self, node: Node) -> None:
         self._node = node
         raylet = node.raylet
-        if not node.spec.of_driver or (node.hosting is not None and node.hosting.directory):
+        if (node.info.address and not node.spec.of_driver) or (node.hosting is not None and node.hosting.directory):
             self._start_state_replica()
         self.succession.attach()
         raylet.acceptors[ROLE_STATE_REPLICA] = self._accept_state_link

@@ -40,7 +40,7 @@ UNUSED = {
 """What a local session has no use for until its first result."""
 UNUSED_BY = {
     "driver": {"ftray.gcs.server", "ftray.raylet.base", "ftray.raylet.session.folders", "ftray.worker.actor_host"},
-    "node": {"ftray.api", "ftray.base.serialization", "ftray.driver", "ftray.worker"},
+    "node": {"ftray.api", "ftray.base.serialization", "ftray.driver", "ftray.features.durable", "ftray.worker"},
     "fork server": {"ftray.api", "ftray.driver", "ftray.gcs.server", "ftray.raylet.raylet"},
 }
 

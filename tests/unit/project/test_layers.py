@@ -73,10 +73,6 @@ PUBLIC_MODULES = {
 }
 PART_OF = {"exceptions": "base", "runtime_env": "base", "demo": "chaos"}
 
-EXCEPTIONS: list[tuple[str, str]] = [
-]
-"""Pairs of an importer and what it may import although that lies above it."""
-
 LOGIC = (
     *within("base", "requirements user_input"),
     *within("base.wire", "domains durable_calls fence_messages frames group_messages handshake head_messages"),
@@ -101,6 +97,7 @@ SHELLS_IN_LOGIC = (
 )
 LEAVES = (
     "exceptions",
+    "chaos.workloads",
     *within("base", "backoff config fatal_work hash_seed holds ids inert_pickles pickled_names token_variables"),
     "base.origins",
 )
@@ -163,9 +160,6 @@ class Import:
     line: int
     for_types_only: bool
 
-    def is_excused_by(self, exception: tuple[str, str]) -> bool:
-        return is_within(self.importer, exception[0]) and is_within(self.target, exception[1])
-
     def problem(self) -> str | None:
         """Returns a sentence that names the rule which this import breaks, if it breaks one."""
         where = f"{self.importer}:{self.line} imports {self.target}"
@@ -173,7 +167,7 @@ class Import:
         if is_logic(self.importer) and not (says_logic(self.importer) and (self.for_types_only or top == "logging")):
             if top in IMPURE:
                 return f"{where}: logic takes time, randomness and results of I/O as arguments"
-            if top == "ftray" and not is_logic(self.target) and not is_within(self.target, *LEAVES):
+            if top == "ftray" and not is_logic(self.target) and self.target.removeprefix("ftray.") not in LEAVES:
                 return f"{where}: logic imports only logic and leaves"
         if layer_of(self.importer) == "suites" and f"{self.target}.".startswith("chaos.programs."):
             return None
@@ -255,8 +249,13 @@ def packages_in_cycles(edges: Iterable[tuple[str, str]], packages: set[str]) -> 
 
 
 def test_each_import_keeps_to_the_layers_and_to_purity() -> None:
-    found = {item.problem() for item in project_imports() if not any(map(item.is_excused_by, EXCEPTIONS))}
+    found = {item.problem() for item in project_imports()}
     assert found == {None}, "\n".join(sorted(filter(None, found)))
+
+
+def test_the_tables_name_only_modules_that_exist() -> None:
+    names = {*LAYERS, *LOGIC, *SHELLS_IN_LOGIC, *LEAVES} - {"", "public", "suites"}
+    assert sorted(name for name in names if f"ftray.{name}" not in MODULES) == []
 
 
 def test_no_package_inside_a_layer_is_part_of_an_import_cycle() -> None:
