@@ -131,7 +131,7 @@ else
 endif
 
 planted: $(DEV) ## check that the searches, the properties and chaos runs find each planted defect
-	FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -k planted
+	FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -k 'planted or mistake'
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
 	$(VENV)/bin/python tests/support/sim_coverage.py $(COVERAGE_ARGS)

@@ -16,6 +16,7 @@ from ftray.gcs.journal import Journal
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import snapshot as s
 from ftray.gcs.state.errors import ClusterMismatchError, CommandError, JournalError, SnapshotError
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
 from ftray.sim.kernel.disk import Disk, SimFiles
@@ -139,7 +140,8 @@ def snapshot_seeds() -> list[bytes]:
 CAUSE = c.DeathCauseRecord("ab", 3, "cd", 1, 9, "x", ["line"], "r")
 COMMANDS: tuple[c.AnyCommand, ...] = (
     c.RegisterNode(NODE, "unix:/x", {"CPU": 2.0}, {"zone": "b"}, 1, "h", 1),
-    c.AddJob(JOB, WORKER, 2, NODE, "main.py", ""), c.KvPut("ns", b"k", b"v"), c.KvDelete("ns", b"x"),
+    c.AddJob(JOB, WORKER, 2, NODE, "main.py", ""),
+    c.KvPut(Namespace("ns"), b"k", b"v"), c.KvDelete(Namespace("ns"), b"x"),
     c.RegisterActor(ACTOR, JOB, WORKER, NODE, "C", "name", "", 1, False, {"CPU": 1.0}, b"spec"),
     c.ActorPlacing(ACTOR, 1, NODE), c.ActorAlive(ACTOR, 1, b"x" * 16, "unix:/w", NODE, 5),
     c.CreateGroup(GROUP, JOB, WORKER, NODE, [{"CPU": 1.0}, {"CPU": 0.5, "disk": 1.0}], "SPREAD", "pair", "ns"),

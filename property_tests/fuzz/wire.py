@@ -19,9 +19,10 @@ from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.exceptions import FtrayError, ProtocolError
 from ftray.gcs import codec
 from ftray.gcs.raft import messages as raft_messages
+from ftray.gcs.state.namespaces import Namespace
 from ftray.raylet.objects import chunk_protocol as p
 from ftray.raylet.objects import transfers as t
-from ftray.raylet.objects.partial_object import PartialObject
+from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.store.same_machine import PLACE
 
 
@@ -160,7 +161,7 @@ def _again(decode: Any, encode: Any, data: bytes) -> None:
 def messages_seeds() -> list[bytes]:
     from ftray.gcs.state.tables import Change, KvRecord, Table
 
-    change = Change(3, Table.KV, b"k", KvRecord("ns", b"k", b"v"))
+    change = Change(3, Table.KV, b"k", KvRecord(Namespace("ns"), b"k", b"v"))
     said = [
         m.LeaseDemand(1, 2), m.ToolQuery(1, "stack", {"a": [1, None, {"b": 2.5}]}), m.GetDeathCause(1, b"w" * 16),
         m.WorkerAssigned(b"job", ("/x",), "/y", "ns", "", 1.5, {"A": "b"}, (0, "GPU-1")), m.Registered(
@@ -281,7 +282,7 @@ def transfers(data: bytes) -> None:
     arena = _Arena(SIZE + 8)
     stream = _Stream(_summed(data[1:]))
     moving: Any = _Transfers(arena, data[:1] == b"\1")
-    arriving = PartialObject(t.Fetch(1, "tcp:h:1", b"o" * 20, SIZE, 4, node_id=b"h" * 16), arena, None)  # type: ignore[arg-type]
+    arriving = PartialObject(Fetch(1, "tcp:h:1", b"o" * 20, SIZE, 4, node_id=b"h" * 16), arena, None)  # type: ignore[arg-type]
     asking = moving._fetch_over(stream, "tcp:h:1", arriving)
     try:
         asking.send(None)

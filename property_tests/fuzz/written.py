@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import PurePosixPath
 from random import Random
 
-from chaos.checkers.exactly_once import check_counter
-from chaos.checkers.history import History, HistoryError, Operation
-from chaos.checkers.linearizability import check
-from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.base.user_input.files import Document, UserFileError, text_of
 from ftray.chaos import SHIPPED, suite
+from ftray.chaos.checkers.exactly_once import check_counter
+from ftray.chaos.checkers.history import History, HistoryError, Operation
+from ftray.chaos.checkers.linearizability import check
+from ftray.chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.driver.ignoring import Rules, left_out, lines_of
 from ftray.raylet.session.spec import SpecError, parse_spec
 from property_tests.searches.heads import schedules as s

@@ -229,17 +229,17 @@ def test_a_payroll_is_right_in_a_job_whose_tasks_have_checkpoint_tickets():
 @pytest.mark.parametrize(
     ("step", "target", "mistake", "symptom"),
     [
-        (Payroll(1), "durable.actor.matching.compare", lambda *_: Similarity.SAME, "has delivered [0, 0]"),
+        (Payroll(1), "features.durable.actor.matching.compare", lambda *_: Similarity.SAME, "has delivered [0, 0]"),
         (
             Backlog(1, sleep_ms=2_000),
-            "succession.worker.crashed_callers.references_in",
+            "features.succession.worker.crashed_callers.references_in",
             lambda _: [],
             "the backlog raised",
         ),
-        (Billing(1), "worker.submission.actor_submitter.with_key", lambda method, key: method, "has delivered [0, 0"),
+        (Billing(1), "owner.shell.submission.actor_submitter.with_key", lambda name, key: name, "has delivered [0, 0"),
         (
             Billing(1, count=4, crash_at=3, durable_dict=True),
-            "durable.pickling.sharing._Graph.held_from_outside",
+            "features.durable.pickling.sharing._Graph.held_from_outside",
             lambda _: [],
             "has delivered [",
         ),
