@@ -14,7 +14,7 @@ from ftray.operations.admin.rows import Row
 
 _FILE = re.compile(r'(?: *File ")?(.*?)[:"]')
 """Matches the file name of a frame, in a process's answer or a dump."""
-_OURS = re.compile(r".*/ftray/(api|base|driver|operations|owner|raylet|util|worker)/[a-z_/]+\.py")
+_OURS = re.compile(r".*/ftray/(api|base|driver|features|operations|owner|raylet|util|worker)/[a-z_/]+\.py")
 _CALLERS = re.compile(r".*/((asyncio|trio|concurrent/futures)/[a-z_/]+|threading|selectors|socket|cmd|bdb|pdb)\.py")
 """Library modules that call user code in threads and event loops, or in which it blocks."""
 _START = "<string>"
