@@ -41,6 +41,7 @@ from ftray.exceptions import (
     TlsError,
 )
 from ftray.features import core as core_module
+from ftray.features import log_delivery
 from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core
 from ftray.owner.shell.objects.error_reports import RAY_VARIABLE
@@ -51,7 +52,6 @@ from ftray.owner.shell.runtime.flushing import flush_before_exit
 from ftray.owner.shell.runtime.waiting import block
 from ftray.runtime_env import HOOKS_VARIABLE, PRELOAD_VARIABLE, THREAD_VARIABLES, decode
 from ftray.store.arena import Arena
-from ftray.worker import log_delivery
 
 LAST_OUTPUT_TIMEOUT_S = 3.0
 """How long `shutdown` waits for remaining worker output. The node spends part of this time waiting for other nodes."""

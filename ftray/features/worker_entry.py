@@ -11,6 +11,7 @@ from functools import partial
 
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation, BecomeSuccessor, ExitWorker
+from ftray.features import log_delivery
 from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core, set_core
 from ftray.features.durable.caller.keeping import KeptReferences
@@ -45,6 +46,8 @@ def prepare(start: WorkerStart) -> None:
 def worker_main(start: WorkerStart) -> None:
     """Runs a worker; never returns."""
     output = main.set_up_process(start)
+    if system.owns_interpreter:
+        log_delivery.install()
     core = _prepared.get(_arguments(start)) or _build(start)
     scoreboard = main.begin(core, start)
     core.execution = execution = Execution(

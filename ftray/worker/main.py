@@ -30,7 +30,6 @@ from ftray.owner.shell.runtime.start import WorkerStart
 from ftray.owner.shell.runtime.waiting import block
 from ftray.store.arena import Arena
 from ftray.store.scoreboard import Scoreboard, map_scoreboard
-from ftray.worker import log_delivery
 from ftray.worker.actor_host.host import exit_uncleanly
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import allow_profiling, install_stack_signal
@@ -51,7 +50,6 @@ def _log_to(stream: TaskStream) -> None:
     logger = logging.getLogger("ftray")
     logger.addHandler(handler)
     logger.propagate = False  # avoids duplicate lines
-    log_delivery.install()
 
 
 def _raise_oom_score() -> None:

@@ -31,6 +31,7 @@ from ftray.base import system
 from ftray.base.config import Config
 from ftray.chaos.faults import Fault
 from ftray.driver import joining
+from ftray.features import log_delivery
 from ftray.features.core import Core, get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
@@ -39,7 +40,6 @@ from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.kernel.threads import Flag
-from ftray.worker import log_delivery
 from ftray.worker.execution.printing import MARKER
 from property_tests.searches.cluster import attempts, history_check, invariants
 from property_tests.searches.cluster.injector import ScenarioInjector

@@ -62,9 +62,9 @@ def test_files_that_are_read_again_and_again_are_no_use_of_memory(tmp_path: Path
             for _ in range(3):
                 with open(file.name, "rb", buffering=0) as file:
                     while file.read(1 << 20): pass
-            used, limit, where = memory_readings(memory_groups())[-1]
-            assert (limit, where) == ({300 * MIB}, "the control group {group.directory}")
-            assert used < {100 * MIB}, used
+            usage = memory_readings(memory_groups())[-1]
+            assert (usage.limit_bytes, usage.where) == ({300 * MIB}, "the control group {group.directory}")
+            assert usage.used_bytes < {100 * MIB}, usage
             """
         )
         assert group.used_bytes() > 200 * MIB

@@ -22,7 +22,7 @@ CHECKED = (
     "base/serialization/*.py", "base/atomic_files.py", "store/spill_io.py", "features/checkpoints/**/*.py",
     "features/durable/actor/*.py", "features/durable/caller/*.py", "features/durable/node/*.py",
     "features/durable/pickling/actor_state.py", "features/succession/**/*.py", "operations/node/*.py",
-    "autoscaler/service.py", "autoscaler/node_links.py", "autoscaler/provider_calls.py",
+    "autoscaler/service.py", "autoscaler/node_links.py", "autoscaler/provider_calls.py", "features/*.py",
 )  # fmt: skip
 SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",

@@ -17,6 +17,7 @@ from ftray.driver import joining
 from ftray.driver.job_outcome import job_failed
 from ftray.driver.output import OutputPrinter
 from ftray.exceptions import ClientDisconnectedError, FtrayError
+from ftray.features import log_delivery
 from ftray.features.core import Core, get_core, set_core
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.arguments import ClientArguments
@@ -33,7 +34,6 @@ from ftray.owner.shell.runtime import fork_guard, interrupts
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.streams import StreamRecord
-from ftray.worker import log_delivery
 
 log = logging.getLogger("ftray.worker")
 
