@@ -76,8 +76,6 @@ class RaftHost(FailsAlone):
         fsync: bool = True,
         on_failed: Callable[[Exception], None] = lambda error: None,
         files: Files = OS_FILES,
-        rng: random.Random | None = None,
-        cluster_id: bytes | None = None,
         replica_id: bytes | None = None,
         replica_kind: Callable[..., RaftReplica] = RaftReplica,
         node_query_handler: Callable[[Link], Handler | None] | None = None,
@@ -88,9 +86,8 @@ class RaftHost(FailsAlone):
         With empty `heads`, the membership comes from the directory. `on_failed` gets the error if the replica stops by
         itself; the replica is then closed.
 
-        The simulator overrides: the journal's `files`; `rng`, for election timeouts (None: seeded by the reactor); the
-        `cluster_id` (None: the reactor's) and `replica_id` (None: any) that the journal must have; and `replica_kind`,
-        called like `RaftReplica`. Raises the errors of `Journal` and `RaftReplica`.
+        The simulator overrides the journal's `files`, the `replica_id` (None: any) that the journal must have, and
+        `replica_kind`, which is called like `RaftReplica`. Raises the errors of `Journal` and `RaftReplica`.
         """
         self.reactor = reactor
         self.endpoint = endpoint
@@ -101,7 +98,7 @@ class RaftHost(FailsAlone):
             raise MembershipMismatchError(f"the directory {path} has no membership: list the heads (--heads)")
         journal = Journal.open(
             path / HEADS_JOURNAL_NAME,
-            reactor.cluster_id if cluster_id is None else cluster_id,
+            reactor.cluster_id,
             replica_id,
             fsync=fsync,
             files=files,
@@ -114,7 +111,7 @@ class RaftHost(FailsAlone):
                 heads=heads,
                 transport=_Transport(self),
                 now_ms=reactor.now_ms,
-                rng=rng or random.Random(reactor.draw(16)),
+                rng=random.Random(reactor.draw(16)),
                 join=join,
                 value_bytes_max=reactor.config.value_bytes_max,
             )

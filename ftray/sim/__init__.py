@@ -1,7 +1,7 @@
-"""The deterministic simulator: heads and clients of a cluster in virtual time, with faults drawn from a seed.
+"""The deterministic simulator: a cluster of production code in virtual time, with faults drawn from a seed.
 
-It runs the production code. `world.py` describes the simulated parts, and docs/reference/simulation.md the usage.
-`run` simulates a user's own function or script.
+`run` simulates a user's own function or script, as docs/reference/simulation.md describes. `kernel/` is the simulated
+operating system, `cluster/` starts nodes on it and injects faults, and `user/` runs and judges a user's program.
 """
 
 from __future__ import annotations

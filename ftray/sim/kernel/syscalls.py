@@ -29,15 +29,20 @@ EPOCH_S = 1_800_000_000.0
 DESCRIPTOR_LIMIT = 1 << 20
 
 
-def install(scheduler: Scheduler, network: Network) -> None:
-    """Makes this interpreter run on the simulated kernel, for good. All modules with `process_local` state must have
-    been imported."""
+def boot(scheduler: Scheduler, network: Network) -> dict[str, object]:
+    """Makes the calling code the kernel's first process. Returns the replacements for `ftray.base.system`."""
     own = Process(Machine(scheduler, network, "simulator", ""), "simulator")
     own.locals = [vars(state) for state in system.PROCESS_LOCALS]
     running.thread = scheduler.idle = own.main_thread = KernelThread(own, bool, threads.Thread(name="simulator"))
     scheduler.loaded = own
+    return _calls(scheduler)
+
+
+def install(scheduler: Scheduler, network: Network) -> None:
+    """Makes this interpreter run on the simulated kernel, for good. All modules with `process_local` state must have
+    been imported."""
     scheduler.thread_locals += map(vars, system.THREAD_LOCALS)
-    system.bind(_calls(scheduler))
+    system.bind(boot(scheduler, network))
     redirect_libraries(scheduler)
     for values in scheduler.thread_locals:
         values.clear()

@@ -2,7 +2,7 @@
 
 Role: logic over a world, except that it reads the replicas' internals.
 
-After each batch of a head
+Whenever a head has handled events
 - Each term has one leader, and each follower has the entries up to its match index.
 - The entry applied at an index is the same everywhere, forever. A new leader has all entries committed in earlier
   terms. A confirmed fresh read includes everything applied anywhere before it was requested.

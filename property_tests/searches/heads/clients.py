@@ -13,10 +13,10 @@ Each client runs one workload
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from ftray.base.wire.reactor import Reactor
 from ftray.chaos.checkers.history import Recorder, Value
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import commands as c
@@ -24,7 +24,7 @@ from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, Change, Code, KvRecord, Record, Result, Table, kv_key
 from property_tests.searches.heads.checks import COUNT
-from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.machines import ReactorMachine
 
 TABLE = Namespace("table")
 
@@ -61,14 +61,13 @@ class Histories:
         self.problems: list[str] = []
 
 
-class Client(Process):
+class Client(ReactorMachine):
     """A machine with one client. Subclasses implement `step`."""
 
     def __init__(self, world: World, name: str) -> None:
-        super().__init__(world.sim, world.network, name)
+        super().__init__(world.sim, name, world.config)
         self.world = world
         self.histories = world.histories
-        self.rng: random.Random = world.sim.stream(f"client {name}")
         self.stopped = False
         self.busy = False
         self.gcs: GcsClient
@@ -78,13 +77,10 @@ class Client(Process):
     def who(self) -> str:
         return f"{self.name}.{self.life}"
 
-    def run(self) -> None:
-        self.start(self.world.config)
-
-    def boot(self, reactor: SimReactor) -> None:
+    def boot(self, reactor: Reactor) -> None:
         self.busy = False
         heads = self.rng.sample(self.world.endpoints, len(self.world.endpoints))
-        self.gcs = GcsClient(reactor, heads, self.rng.randbytes(16))  # type: ignore[arg-type]
+        self.gcs = GcsClient(reactor, heads, self.rng.randbytes(16))
         self.began()
 
     def began(self) -> None:
@@ -92,8 +88,7 @@ class Client(Process):
 
     def _pause(self) -> None:
         self.busy = False
-        if self.reactor is not None:
-            self.reactor.call_later(self.rng.expovariate(1 / self.world.options.pause_ms), self._resume)
+        self.gcs.reactor.call_later(self.rng.expovariate(1 / self.world.options.pause_ms), self._resume)
 
     def _resume(self) -> None:
         if not self.stopped:
@@ -153,7 +148,7 @@ class _Recording(Client):
 class TableClient(_Recording):
     """Puts, deletes and gets a few shared keys."""
 
-    def boot(self, reactor: SimReactor) -> None:
+    def boot(self, reactor: Reactor) -> None:
         self.recorder = self.histories.table
         super().boot(reactor)
 
@@ -239,7 +234,7 @@ class CounterClient(Client):
 class NamesClient(_Recording):
     """Creates, looks up and kills named actors."""
 
-    def boot(self, reactor: SimReactor) -> None:
+    def boot(self, reactor: Reactor) -> None:
         self.recorder = self.histories.names
         self._mine: list[tuple[str, bytes]] = []
         super().boot(reactor)

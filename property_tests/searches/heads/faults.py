@@ -18,7 +18,9 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from ftray.sim.kernel.disk import FSYNC_MS
-from property_tests.searches.heads.network import Direction
+from ftray.sim.kernel.network import Direction
+from ftray.sim.kernel.processes import Machine
+from property_tests.searches.heads.network import between
 
 if TYPE_CHECKING:
     from property_tests.searches.heads.head import Head
@@ -109,7 +111,7 @@ def apply(world: World, fault: Fault) -> None:
         return
     head = world.leader_or(fault.target)
     world.sim.note(f"{fault} -> {head.name}")
-    others = [each.name for each in world.heads if each is not head]
+    others: list[Machine] = [each for each in world.heads if each is not head]
     if kind in ("kill", "power"):
         head.crash(power=kind == "power")
         world.restart_at(head, fault.duration_ms)
@@ -136,19 +138,18 @@ def apply(world: World, fault: Fault) -> None:
     elif kind == "compact":
         head.compact()
     elif kind == "jump":
-        head.set_clock(jump_ms=(fault.amount - 0.4) * 1500.0)
+        head.jump_clock((fault.amount - 0.4) * 1500.0)
     elif kind == "rate":
-        head.set_clock(rate=0.6 + 0.9 * fault.amount)
-        world.until(fault.duration_ms * 3, partial(head.set_clock, rate=1.0))
+        head.set_clock_rate(0.6 + 0.9 * fault.amount)
+        world.until(fault.duration_ms * 3, partial(head.set_clock_rate, 1.0))
     else:
         _of_disk(world, fault, head)
 
 
-def _break(world: World, fault: Fault, head: Head, others: list[str]) -> None:
+def _break(world: World, fault: Fault, head: Head, others: list[Machine]) -> None:
     """Breaks a head's connections with all other heads and all clients, or with one other head."""
-    peers = [*others, *(each.name for each in world.clients)] if fault.flag else [world.heads[fault.other].name]
-    for name in peers:
-        world.network.break_between(head.name, name)
+    peers = [*others, *world.clients] if fault.flag else [world.heads[fault.other]]
+    world.network.reset(between([head], peers))
 
 
 def _stopped(world: World, head: Head, life: int) -> None:
@@ -168,8 +169,7 @@ def _of_client(world: World, fault: Fault) -> None:
         client.freeze()
         world.until(fault.duration_ms, client.thaw)
     else:
-        head = world.heads[fault.other].name
-        directions = [(client.name, head), (head, client.name)]
+        directions = between([client], [world.heads[fault.other]])
         if fault.flag:
             directions = directions[: 1 + (fault.amount < 0.5)]
         _cut_now(world, directions, fault)
@@ -181,7 +181,6 @@ def _outage(world: World, fault: Fault) -> None:
     No node may be declared dead for it. So it is left out if it would extend a silence that has another cause.
     """
     nodes = [world.home, *world.nodes]
-    names = list(world.network.machines)
     now_ms = world.sim.now_ms
     everything = fault.flag and fault.target == LEADER
     victims = nodes if everything else [nodes[int(fault.amount * len(nodes)) % len(nodes)]]
@@ -191,36 +190,35 @@ def _outage(world: World, fault: Fault) -> None:
     world.sim.note(f"{fault} -> {'every machine' if everything else victims[0].name}")
     for node in victims:
         node.spared_until_ms = now_ms + duration_ms + OUTAGE_RECOVERY_MS
-    directions = [(a, b) for a in names for b in names if a != b and (everything or victims[0].name in (a, b))]
+    machines = world.sim.machines
+    directions = list(dict.fromkeys(between(machines if everything else victims, machines)))
     world.network.cut(directions)
     world.until(duration_ms, lambda: world.network.heal(directions, broken=fault.other > 0))
 
 
-def _cut(world: World, fault: Fault, head: Head, others: list[str]) -> None:
+def _cut(world: World, fault: Fault, head: Head, others: list[Machine]) -> None:
     if fault.kind == "cut":
         if fault.flag:  # and from all clients, or from some
-            others += [each.name for each in world.clients[:: 1 + (fault.amount < 0.7)]]
-        directions = [pair for name in others for pair in ((head.name, name), (name, head.name))]
+            others += world.clients[:: 1 + (fault.amount < 0.7)]
+        directions = between([head], others)
     elif fault.kind == "one_way":
-        directions = [(head.name, name) if fault.flag else (name, head.name) for name in others]
+        directions = [(head, each) if fault.flag else (each, head) for each in others]
     else:
-        name = others[fault.other % len(others)] if others else head.name
-        directions = [(head.name, name), (name, head.name)]
+        directions = between([head], [others[fault.other % len(others)]] if others else [])
     _cut_now(world, directions, fault)
 
 
-def _split(world: World, fault: Fault, head: Head, others: list[str]) -> None:
+def _split(world: World, fault: Fault, head: Head, others: list[Machine]) -> None:
     """Splits the heads in two, the target in the minority. Clients are on one side, or reach both."""
     first = fault.other % max(1, len(others))
     others = others[first:] + others[:first]
     size = int(fault.amount * 10) % max(1, (len(others) + 1) // 2)
-    inside = [head.name, *others[:size]]
+    inside = [head, *others[:size]]
     outside = others[size:]
     if fault.flag:
-        clients = [each.name for each in world.clients]
-        inside = inside + clients[::2]
-        outside = outside + clients[1::2]
-    _cut_now(world, [pair for a in inside for b in outside for pair in ((a, b), (b, a))], fault)
+        inside += world.clients[::2]
+        outside += world.clients[1::2]
+    _cut_now(world, between(inside, outside), fault)
 
 
 def _cut_now(world: World, directions: list[Direction], fault: Fault) -> None:
@@ -228,13 +226,12 @@ def _cut_now(world: World, directions: list[Direction], fault: Fault) -> None:
     world.until(fault.duration_ms, lambda: world.network.heal(directions, broken=fault.amount < 0.4))
 
 
-def _slow(world: World, fault: Fault, head: Head, others: list[str]) -> None:
+def _slow(world: World, fault: Fault, head: Head, others: list[Machine]) -> None:
     if fault.flag and others:
         others = [others[fault.other % len(others)]]
-    directions = [(head.name, name) for name in others]
+    directions: list[Direction] = [(head, each) for each in others]
     if fault.kind == "slow_pair" and others:
-        name = others[fault.other % len(others)]
-        directions = [(head.name, name), (name, head.name)]
+        directions = between([head], [others[fault.other % len(others)]])
     extra_ms = {
         direction: 20.0 + 1500.0 * (fault.amount * (1.6 * number + 1.0) % 1.0) ** 2
         for number, direction in enumerate(directions)
@@ -259,9 +256,9 @@ def _lag(world: World, fault: Fault, head: Head) -> None:
 
     for each in world.heads if fault.flag else [head]:
         if fault.kind == "latency":
-            add(world.network.latencies, (each.name, fault.amount * ROUND_TRIP_MAX_MS))
+            add(world.network.latencies, (each, fault.amount * ROUND_TRIP_MAX_MS))
         elif fault.kind == "loss":
-            add(world.network.losses, (each.name, fault.amount * LOSS_MAX))
+            add(world.network.losses, (each, fault.amount * LOSS_MAX))
         else:
             add(each.disk.throttles_ms, fault.amount * SYNC_MAX_MS)
 

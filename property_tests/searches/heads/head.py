@@ -1,7 +1,7 @@
 """A simulated head: the production replica, journal and GCS server on a simulated machine.
 
-Role: shell. The reactor, clock, randomness and disk are simulated. `RaftHost`, `RaftReplica` and `GcsServer` are the
-production code, including their constructors.
+Role: shell. The reactor, `RaftHost`, `RaftReplica` and `GcsServer` are the production code, including their
+constructors.
 
 A head that cannot simply restart (its disk was emptied or damaged, or it was replaced) is recovered as an operator
 would: it joins with an empty disk, as a new member that replaces the old one.
@@ -9,13 +9,13 @@ would: it joins with an empty disk, as a new member that replaces the old one.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from ftray.base.config import Config
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.journal import Journal
 from ftray.gcs.raft.errors import ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import find
@@ -24,13 +24,10 @@ from ftray.gcs.raft.shell import Timing
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.tables import Result
-from ftray.sim.kernel.disk import Disk, SimFiles
-from ftray.sim.kernel.engine import Simulation
+from ftray.sim.kernel.disk import Disk
 from property_tests.searches.heads.checks import Checks
-from property_tests.searches.heads.network import Network
-from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.machines import Kernel, ReactorMachine
 
-CLUSTER = b"C" * 16
 OPERATOR_MS = 300.0
 DIRECTORY = Path("/gcs")
 
@@ -60,6 +57,14 @@ class CheckedReplica(RaftReplica):
         super().on_apply(index, term, command)
 
 
+def make_heads(sim: Kernel, count: int, config: Config, hooks: Hooks) -> list[Head]:
+    """Returns the heads of a new cluster, which have not started yet."""
+    heads: list[Head] = []
+    heads += [Head(sim, f"head{number}", heads, config, hooks) for number in range(count)]
+    hooks.checks.heads = heads
+    return heads
+
+
 class Hooks:
     """The world's settings for its heads; tests override them to plant defects."""
 
@@ -78,7 +83,7 @@ class Hooks:
 class SimHost(RaftHost):
     """The production host, with the journal on a simulated disk and a replica that is checked."""
 
-    def __init__(self, head: Head, reactor: SimReactor) -> None:
+    def __init__(self, head: Head, reactor: Reactor) -> None:
         hooks = head.hooks
         # The checks must also see entries applied in the constructor.
         members = {"applied": staticmethod(partial(hooks.checks.applied, head)), "checks": hooks.checks}
@@ -90,33 +95,25 @@ class SimHost(RaftHost):
             return made
 
         super().__init__(
-            reactor,  # type: ignore[arg-type]
+            reactor,
             DIRECTORY,
-            head.name,
-            head.heads,
+            head.endpoint,
+            [each.endpoint for each in head.heads],
             join=head.joining,
             on_failed=head.failed,
-            files=head.files,
-            rng=random.Random(head.rng.getrandbits(64)),
-            cluster_id=CLUSTER,
+            files=head.open_files(),
             replica_id=hooks.identity(head),
             replica_kind=replica,
         )
 
 
-class Head(Process):
-    """A machine that runs a `SimHost` on a simulated disk."""
+class Head(ReactorMachine):
+    """A machine that runs a `SimHost` on its disk. `heads` has all heads of the cluster, by the time of the start."""
 
-    def __init__(
-        self, sim: Simulation, network: Network, name: str, heads: Sequence[str], config: Config, hooks: Hooks
-    ) -> None:
-        super().__init__(sim, network, name)
-        self.heads = tuple(heads)
-        self.config = config
+    def __init__(self, sim: Kernel, name: str, heads: Sequence[Head], config: Config, hooks: Hooks) -> None:
+        super().__init__(sim, name, config)
+        self.heads = heads
         self.hooks = hooks
-        self.rng: random.Random = sim.stream(f"head {name}")
-        self.disk = Disk(sim.stream(f"disk {name}"))
-        self.files = SimFiles(self.disk, self.spend)
         self.host: SimHost | None = None
         self.failure: Exception | None = None
         self.joining = False
@@ -132,29 +129,25 @@ class Head(Process):
 
     # --- life ---------------------------------------------------------------------------------------------------------
 
-    def run(self) -> None:
+    def start(self) -> None:
         self.stop_error = None
-        self.start(self.config)
-
-    def boot(self, reactor: SimReactor) -> None:
-        self.files = SimFiles(self.disk, self.spend, lambda: self.sim.now_ms + self.spent_ms)
         self.resigning = False
+        super().start()
+
+    def boot(self, reactor: Reactor) -> None:
         self.host = host = SimHost(self, reactor)
         self.hooks.checks.restarted(self)
         if self.damaged:
-            self.errors.append(f"{self.name}: a journal in which a bit was flipped was accepted as valid")
+            self.errors.append("a journal in which a bit was flipped was accepted as valid")
         host.replica.on_change(partial(self.hooks.checks.published, self))
-        reactor.listen(self.name, host.accept)
-        self._operate()
+        reactor.listen(self.endpoint, host.accept)
+        self.handle(self._operate)
 
     def crash(self, power: bool = False, why: str = "killed") -> None:
-        self.files.dead = True
         self.host = self.failure = None
-        if power:
-            self.disk.lose_power()
         super().crash(power, why)
 
-    def on_failure(self, error: BaseException) -> None:
+    def on_failure(self, error: Exception) -> None:
         if isinstance(error, GcsError) or (isinstance(error, OSError) and (self.disk.full or self.may_fail)):
             self.stop_error = error
             self.stops.append(error)
@@ -174,13 +167,13 @@ class Head(Process):
         self.disk = Disk(self.disk.rng, self.disk.fsync_ms)
         self.damaged = False
 
-    # --- turns --------------------------------------------------------------------------------------------------------
+    # --- polls --------------------------------------------------------------------------------------------------------
 
     def failed(self, error: Exception) -> None:
         """Records that the replica has stopped by itself. The replica's host calls it."""
         self.failure = error
 
-    def after_batch(self) -> None:
+    def after_poll(self) -> None:
         replica = self.replica
         if replica is None:
             return
@@ -189,7 +182,6 @@ class Head(Process):
         if self.resigning and replica.resigned:
             replica.close()
             self.crash(why="stopped cleanly")
-            return
         self.hooks.checks.checked(self)
 
     def resign(self) -> None:

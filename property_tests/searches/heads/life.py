@@ -26,14 +26,13 @@ from typing import Any
 from ftray.base.config import Config
 from ftray.base.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
 from ftray.base.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import packages
 from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, PACKAGE_USERS, PACKAGES, Namespace
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Code, Result, Table
-from ftray.sim.kernel.engine import Simulation
-from property_tests.searches.heads.network import Network
-from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.machines import Kernel, ReactorMachine
 
 USER = Namespace("user")
 
@@ -56,22 +55,21 @@ NAMESPACE = "life"
 Then = Callable[[Result], object]
 
 
-class Machine(Process):
+class Participant(ReactorMachine):
     """A machine with one client at a time."""
 
     def __init__(self, life: Life, name: str) -> None:
-        super().__init__(life.sim, life.network, name)
+        super().__init__(life.sim, name, life.config)
         self.of = life
-        self.rng: random.Random = life.sim.stream(f"life {name}")
         self.client_id = b""
         self.gcs: GcsClient
         self.waits_since_ms = 0.0
         """When the machine began to wait for a command's result; 0 if it is not waiting."""
 
-    def boot(self, reactor: SimReactor) -> None:
+    def boot(self, reactor: Reactor) -> None:
         self.client_id = self.rng.randbytes(16)
         self.waits_since_ms = 0.0
-        self.gcs = GcsClient(reactor, self.rng.sample(self.of.heads, len(self.of.heads)), self.client_id, *self.more())  # type: ignore[arg-type]
+        self.gcs = GcsClient(reactor, self.rng.sample(self.of.heads, len(self.of.heads)), self.client_id, *self.more())
         self.began()
 
     def more(self) -> tuple[Any, ...]:
@@ -108,7 +106,7 @@ class Machine(Process):
         return False
 
 
-class Node(Machine):
+class Node(Participant):
     """A stand-in for a raylet: registers, sends heartbeats, and hosts actors and bundles."""
 
     def more(self) -> tuple[Any, ...]:
@@ -121,26 +119,23 @@ class Node(Machine):
         """Incarnation and worker of the actors here."""
         self.held: dict[tuple[bytes, int], None] = {}
         """Placement groups, with the attempt, for which resources are held."""
-        assert self.reactor is not None
-        self.reactor.listen(self.name, lambda link: None)
-        self.do(c.RegisterNode(self.node_id, self.name, CPUS, {"zone": "a"}, 1, self.name, 1), self._joined)
+        self.gcs.reactor.listen(self.endpoint, lambda link: None)
+        self.do(c.RegisterNode(self.node_id, self.endpoint, CPUS, {"zone": "a"}, 1, self.name, 1), self._joined)
         self._beat()
 
     def _joined(self, result: Result) -> None:
         self.ready = True
 
     def _beat(self) -> None:
-        if self.reactor is not None:
-            self.gcs.send(GcsHeartbeat(self.node_id, CPUS))
-            self.reactor.call_later(BEAT_MS, self._beat)
+        self.gcs.send(GcsHeartbeat(self.node_id, CPUS))
+        self.gcs.reactor.call_later(BEAT_MS, self._beat)
 
     def _asked(self, message: Message, payload: bytes | bytearray) -> None:
         match message:
             case StartActor():
                 if message.actor_id not in self.actors:
                     self.actors[message.actor_id] = message.incarnation, self.rng.randbytes(16)
-                    assert self.reactor is not None
-                    self.reactor.call_later(self.rng.uniform(5.0, 60.0), partial(self._started, message))
+                    self.gcs.reactor.call_later(self.rng.uniform(5.0, 60.0), partial(self._started, message))
             case StopActor():
                 here = self.actors.get(message.actor_id)
                 if here is not None and here[0] == message.incarnation:
@@ -204,15 +199,15 @@ class Node(Machine):
         self.do(c.WorkerDied(worker_id, self.node_id, cause))
 
 
-class Driver(Machine):
+class Driver(Participant):
     """A driver that runs one job, a step at a time."""
 
     service = False
     node: Node
+    node_life: int
 
     def began(self) -> None:
         node = self.node
-        self.node_life = node.life
         self.job_id = self.rng.randbytes(4)
         self.ready = False
         self.mine: list[bytes] = []
@@ -222,7 +217,11 @@ class Driver(Machine):
         self.watch: Watch = self.gcs.watch((Table.ACTORS,), (), self._changed)
         job = c.AddJob(self.job_id, self.client_id, 9, node.node_id, "python program.py --and arguments", NAMESPACE)
         life = self.life
-        node.do(job, lambda result: self.handle(self._registered) if self.life == life else None)
+        self._through_node(job, lambda result: self.handle(self._registered) if self.life == life else None)
+
+    def _through_node(self, command: c.AnyCommand, then: Then | None = None) -> None:
+        if self.node_alive:
+            self.node.handle(partial(self.node.do, command, then))
 
     def _registered(self) -> None:
         self.ready = True
@@ -351,16 +350,15 @@ class Driver(Machine):
         self._end()
 
     def _end(self) -> None:
-        if self.gcs.has_commands() and self.reactor is not None:
-            self.reactor.call_later(500.0, self._end)
+        if self.gcs.has_commands():
+            self.gcs.reactor.call_later(500.0, self._end)
             return
         cause = None
         if self.rng.random() < 0.3:
             cause = c.DeathCauseRecord(what="driver", pid=9, signal=9, reason="killed by signal 9 (SIGKILL)")
-        if self.node_alive:
-            self.node.do(c.FinishJob(self.job_id, cause))
-            if cause is not None:
-                self.node.do(c.WorkerDied(self.client_id, self.node.node_id, cause))
+        self._through_node(c.FinishJob(self.job_id, cause))
+        if cause is not None:
+            self._through_node(c.WorkerDied(self.client_id, self.node.node_id, cause))
         self.sim.later(0.0, partial(self._gone, self.life))
 
     def crash(self, power: bool = False, why: str = "killed") -> None:
@@ -383,7 +381,7 @@ class Service(Driver):
             super().step()
 
 
-class Worker(Machine):
+class Worker(Participant):
     """A short-lived worker that exports a function and uses a key."""
 
     node: Node
@@ -405,7 +403,7 @@ class Worker(Machine):
             self.sim.later(1.0, lambda: node.handle(lambda: node.worker_ended(worker_id, "idle for long")))
 
 
-class Watcher(Machine):
+class Watcher(Participant):
     """A client that watches whole tables."""
 
     def began(self) -> None:
@@ -418,15 +416,13 @@ class Life:
 
     def __init__(
         self,
-        sim: Simulation,
-        network: Network,
+        sim: Kernel,
         heads: Sequence[str],
         config: Config,
         writes_per_second: float,
         writes: Callable[[], int],
     ) -> None:
         self.sim = sim
-        self.network = network
         self.heads = tuple(heads)
         self.config = config
         self.rng: random.Random = sim.stream("life")
@@ -436,12 +432,12 @@ class Life:
         self.detached: list[bytes] = []
         self.left_behind: list[bytes] = []
         """Keys left by killed drivers; only the service deletes them."""
-        self.nodes = [Node(self, f"tcp:node{number}:1") for number in range(NODES)]
+        self.nodes = [Node(self, f"node{number}") for number in range(NODES)]
         self.drivers = [Driver(self, f"driver{number}") for number in range(DRIVERS)]
         self.workers = [Worker(self, f"worker{number}") for number in range(WORKERS)]
         self.watchers = [Watcher(self, f"watcher{number}") for number in range(WATCHERS)]
         self.service = Service(self, "service")
-        self.quiet = Machine(self, "quiet")
+        self.quiet = Participant(self, "quiet")
         self._pause_ms = 1000.0 / writes_per_second
         self._writes = writes
         self._stopped = False
@@ -450,17 +446,17 @@ class Life:
         self._turn = 0
 
     @property
-    def machines(self) -> list[Machine]:
+    def machines(self) -> list[Participant]:
         return [*self.nodes, *self.drivers, *self.workers, *self.watchers, self.service, self.quiet]
 
     @property
     def busy(self) -> bool:
         """Whether any client waits for a result."""
-        return any(each.running and each.gcs.has_commands() for each in self.machines)
+        return any(each.booted and each.gcs.has_commands() for each in self.machines)
 
     def tracked_count(self) -> int:
         """The number of items that all clients hold in memory."""
-        running = [each.gcs for each in self.machines if each.running]
+        running = [each.gcs for each in self.machines if each.booted]
         tables = ((gcs._commands, gcs._reads, gcs._keyed, gcs.failures, gcs.endpoints) for gcs in running)
         return sum(len(table) for of_client in tables for table in of_client)
 
@@ -476,9 +472,9 @@ class Life:
         """Starts no more actions."""
         self._stopped = True
 
-    def _start(self, machine: Machine, kind: str) -> None:
+    def _start(self, machine: Participant, kind: str) -> None:
         self.counts[kind] += 1
-        machine.start(self.config)
+        machine.start()
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
@@ -503,12 +499,12 @@ class Life:
 
     def _pick_node(self) -> Node | None:
         """A uniformly chosen ready node, including the first, which never dies."""
-        ready = [node for node in self.nodes if node.running and node.ready]
+        ready = [node for node in self.nodes if node.booted and node.ready]
         return self.rng.choice(ready) if ready else None
 
     def _worker(self) -> None:
         idle = [worker for worker in self.workers if not worker.running]
-        jobs = [driver.job_id for driver in self.drivers if driver.running and driver.ready and driver.node_alive]
+        jobs = [driver.job_id for driver in self.drivers if driver.booted and driver.ready and driver.node_alive]
         node = self._pick_node()
         if idle and jobs and node is not None:
             worker = idle[0]
@@ -517,27 +513,28 @@ class Life:
             self._start(worker, "workers")
 
     def _of_driver(self, driver: Driver) -> None:
-        if driver.running and not driver.node_alive:
+        if driver.booted and not driver.node_alive:
             driver.crash(why="its node is gone")
         if driver.running:
-            if driver.ready and not driver.gcs.has_commands():
+            if driver.booted and driver.ready and not driver.gcs.has_commands():
                 driver.handle(driver.step)
             return
         node = self.nodes[0] if driver.service else self._pick_node()
-        if node is not None and node.ready:
+        if node is not None and node.booted and node.ready:
             driver.node = node
+            driver.node_life = node.life
             self._start(driver, "drivers")
 
     def _other_action(self) -> None:
         what = self._turn // ROUNDS % 7
         if what in (0, 2, 4):
             node = self.rng.choice(self.nodes[1:])
-            if node.running and node.ready:
+            if node.booted and node.ready:
                 node.crash(why="its machine was taken away")
                 self.sim.later(self.rng.uniform(2_000.0, 30_000.0), partial(self._start, node, "nodes"))
         elif what in (1, 5):
             node = self.rng.choice(self.nodes)
-            if node.running and node.ready:
+            if node.booted and node.ready:
                 node.handle(node.lose_one)
         elif what == 3:
             watcher = self.rng.choice(self.watchers)
@@ -551,6 +548,6 @@ class Life:
     def _check_overdue(self) -> None:
         for machine in self.machines:
             since_ms = machine.waits_since_ms
-            if machine.running and since_ms and self.sim.now_ms - since_ms > LATE_MS:
+            if machine.booted and since_ms and self.sim.now_ms - since_ms > LATE_MS:
                 waits = f"since {(self.sim.now_ms - since_ms) / 1000.0:.0f} s"
                 self.problems.append(f"{machine.name} waits for an answer {waits}")

@@ -9,15 +9,16 @@ What must hold: a node that only froze or lost a connection is never declared de
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ftray.base.wire.head_messages import GcsLoads
 from ftray.base.wire.messages import Message, NodeFenced
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.state import GcsState
 from ftray.raylet.cluster.membership import Membership
-from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.machines import ReactorMachine
 
 if TYPE_CHECKING:
     from property_tests.searches.heads.world import World
@@ -30,34 +31,29 @@ PERMANENT_LOSS = 0.3
 """The share of runs in which a node is killed at the end and does not return."""
 
 
-class Member(Process):
+class Member(ReactorMachine):
     """A node that registers and sends heartbeats. Each restart is its next incarnation."""
 
     def __init__(self, world: World, name: str, node_id: bytes) -> None:
-        super().__init__(world.sim, world.network, name)
+        super().__init__(world.sim, name, world.config)
         self.node_id = node_id
         self.spared_until_ms = 0.0
         """The time until which the member is not silenced again, because silences in a row could add up to a justified
         death."""
         self._world = world
         self._problems = world.histories.problems
-        self._rng = world.sim.stream(f"member {name}")
         self._membership: Membership
-
-    def run(self) -> None:
-        self.start(self._world.config)
 
     def freeze(self) -> None:
         if self.sim.now_ms >= self.spared_until_ms:
             super().freeze()
 
-    def boot(self, reactor: SimReactor) -> None:
-        reactor.listen(self.name, lambda link: None)
-        heads = self._rng.sample(self._world.endpoints, len(self._world.endpoints))
-        real: Any = reactor
-        gcs = GcsClient(real, heads, reactor.draw(16), self.node_id, self._on_message, self._on_connected)
+    def boot(self, reactor: Reactor) -> None:
+        reactor.listen(self.endpoint, lambda link: None)
+        heads = self.rng.sample(self._world.endpoints, len(self._world.endpoints))
+        gcs = GcsClient(reactor, heads, reactor.draw(16), self.node_id, self._on_message, self._on_connected)
         self._membership = Membership(
-            real,
+            reactor,
             gcs,
             self._registration,
             dict,
@@ -72,10 +68,10 @@ class Member(Process):
 
     @property
     def registered(self) -> bool:
-        return self._membership.registered
+        return self.booted and self._membership.registered
 
     def _registration(self, incarnation: int) -> RegisterNode:
-        return RegisterNode(self.node_id, self.name, {}, {}, incarnation, "host", 1)
+        return RegisterNode(self.node_id, self.endpoint, {}, {}, incarnation, "host", 1)
 
     def _on_connected(self, connected: bool) -> None:
         self._membership.connected(connected)
@@ -119,11 +115,11 @@ class MemberFaults:
             node.freeze()
             world.until(rng.uniform(*FROZEN_MS), node.thaw)
         elif "cut" in kinds:
-            world.network.break_between(node.name, rng.choice(world.heads).name)
+            world.network.reset([(node, rng.choice(world.heads))])
 
     def _restart(self, node: Member) -> None:
         if not node.running and node is not self._lost:
-            node.run()
+            node.start()
 
     def end(self) -> None:
         for node in self._nodes:

@@ -19,8 +19,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
@@ -33,14 +32,11 @@ from ftray.gcs.replica import COMPACT_BYTES
 from ftray.gcs.state import sessions, store
 from ftray.gcs.state import state as gcs_state
 from ftray.gcs.state.tables import Change, Table
-from ftray.sim.kernel.engine import Simulation
 from property_tests.searches.heads import head as sim_heads
 from property_tests.searches.heads.checks import Checks
-from property_tests.searches.heads.head import Head, Hooks
+from property_tests.searches.heads.head import Head, Hooks, make_heads
 from property_tests.searches.heads.life import Life
-from property_tests.searches.heads.network import Network
-from property_tests.searches.heads.process import errors_of
-from property_tests.searches.heads.world import _log_to, _tuned
+from property_tests.searches.heads.machines import Kernel
 from property_tests.validators.gcs_state import violations
 
 DAY_S = 86_400.0
@@ -187,15 +183,15 @@ class Week:
     def __init__(self, options: Options, progress: Callable[[int, Mapping[str, float]], object] | None = None) -> None:
         self.options = options
         self.progress = progress
-        self.sim = sim = Simulation(options.seed)
-        self.network = Network(sim, (0.2, 2.0))
+        self.sim = sim = Kernel(options.seed)
+        sim.network.latency_ms = (0.2, 2.0)
+        sim.constants = _constants(options.limits)
         self.checks = BoundedChecks()
         hooks = Hooks(TIMING, options.limits.compact_bytes, self.checks)
         self.config = Config(**CONFIG)
-        names = [f"tcp:head{number}:1" for number in range(options.heads)]
-        self.heads = [Head(sim, self.network, name, names, self.config, hooks) for name in names]
-        self.checks.heads = self.heads
-        self.life = Life(sim, self.network, names, self.config, options.writes_per_second, self.writes)
+        self.heads = make_heads(sim, options.heads, self.config, hooks)
+        endpoints = [head.endpoint for head in self.heads]
+        self.life = Life(sim, endpoints, self.config, options.writes_per_second, self.writes)
         self.columns = columns(options.limits)
         self.rng = sim.stream("week")
         self.restarts = 0
@@ -207,7 +203,7 @@ class Week:
 
     def run(self) -> Report:
         days: list[dict[str, float]] = []
-        with _set(self.options.limits), _log_to(self.sim):
+        with patch.dict(store.ENDED_MAX, self.options.limits.ended), self.sim:
             problems = self._begin()
             day_ms = self.options.day_s * 1000.0
             begin_ms = self.sim.now_ms
@@ -232,7 +228,7 @@ class Week:
 
     def _begin(self) -> list[str]:
         for head in self.heads:
-            head.run()
+            head.start()
         if not self.sim.run(self.sim.now_ms + FORM_MS, self._led):
             return [*self._problems(), f"no leader: {self._show()}"]
         self.life.begin()
@@ -255,7 +251,7 @@ class Week:
         return bool(self.checks.problems) or bool(self.life.problems)
 
     def _problems(self) -> list[str]:
-        return [*self.checks.problems, *self.life.problems, *errors_of((*self.heads, *self.life.machines))]
+        return [*self.checks.problems, *self.life.problems, *self.sim.errors]
 
     def _led(self) -> bool:
         return any(head.leads for head in self.heads)
@@ -295,7 +291,7 @@ class Week:
         if head.stops:
             self.checks.problem(f"{head.name} has stopped by itself: {head.stops[-1]}")
         elif not head.running:
-            head.run()
+            head.start()
             gc.collect()  # the old head is a large reference cycle; a real process exit would free it
 
     def _transfer(self) -> None:
@@ -357,15 +353,12 @@ def _resident_bytes() -> float:
         return float(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-@contextmanager
-def _set(limits: Limits) -> Iterator[None]:
-    """Sets limits and times, and puts them back."""
-    values: dict[tuple[Any, str], Any] = {
+def _constants(limits: Limits) -> dict[tuple[Any, str], float]:
+    """Returns the limits and times that differ from production, by module and name."""
+    return {
         **{(module, name): value for module, name, value in CALM},
         (sessions, "CLIENTS_MAX"): limits.clients,
         (sessions, "FORGOTTEN_MAX"): limits.forgotten,
         (gcs_state, "RING_CHANGES_MAX"): limits.ring,
         (raft_log, "KEEP_ENTRIES"): limits.keep_entries,
     }
-    with patch.dict(store.ENDED_MAX, limits.ended), _tuned(values):
-        yield

@@ -1,9 +1,8 @@
 """One simulated cluster: heads, clients, a fault schedule, and the phases of a run.
 
-Role: shell around the simulation. Production code: the Raft replica with its journal, log, elections, snapshots and
-members; the host with its links to other heads; the GCS server, its watches and managers; the GCS client; the state
-machine; node membership. Simulated: sockets and their handshake, files, clocks, randomness, processes, and the operator
-who replaces heads.
+Role: shell around the simulated kernel. Production code: the reactor with its handshake; the Raft replica with its
+journal, log, elections, snapshots and members; the host with its links to other heads; the GCS server, its watches and
+managers; the GCS client; the state machine; node membership. The operator who replaces heads is simulated.
 
 Phases: the heads form a cluster; clients work during faults (safety); the faults end, and the cluster must converge
 within `CONVERGE_MS` (liveness); the final state is read and everything is checked.
@@ -11,15 +10,12 @@ within `CONVERGE_MS` (liveness); the final state is read and everything is check
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from types import ModuleType
-from unittest.mock import patch
 
 from ftray.base.config import Config
+from ftray.base.wire.reactor import Reactor
 from ftray.gcs import compaction
 from ftray.gcs.client import GcsClient
 from ftray.gcs.raft import flow_control, library, snapshots
@@ -29,7 +25,7 @@ from ftray.gcs.raft.membership import find
 from ftray.gcs.raft.shell import Timing
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError, JournalOpenError, JournalWriteError
-from ftray.sim.kernel.engine import Event, LogHandler, Simulation
+from ftray.sim.kernel.engine import Event
 from property_tests.searches.heads.checks import Checks
 from property_tests.searches.heads.clients import (
     DRIVER,
@@ -43,10 +39,9 @@ from property_tests.searches.heads.clients import (
     WatchClient,
 )
 from property_tests.searches.heads.faults import KINDS, LEADER, Fault, apply, schedule
-from property_tests.searches.heads.head import Head, Hooks
+from property_tests.searches.heads.head import Head, Hooks, make_heads
+from property_tests.searches.heads.machines import Kernel, ReactorMachine
 from property_tests.searches.heads.members import Member, MemberFaults
-from property_tests.searches.heads.network import Network
-from property_tests.searches.heads.process import Process, errors_of
 from property_tests.searches.heads.readers import ReaderClient
 
 FORM_MS = 10_000.0
@@ -55,7 +50,7 @@ STEP_MS = 20.0
 MATCH_EVERY = 25
 """Log matching is checked once in this many steps."""
 SMALL = (5, 1, 700, 150, 600, 200)
-"""The limits of `World.tuning` with `Options.small`."""
+"""The limits of `World` with `Options.small`."""
 SMALL_WINDOW_BYTES = 600
 RESTART_MS = (50.0, 400.0)
 
@@ -86,16 +81,16 @@ class World:
 
     def __init__(self, seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> None:
         self.options = options
-        self.sim = sim = Simulation(seed)
+        self.sim = sim = Kernel(seed)
         rng = sim.stream("world")
-        latency_ms = rng.choice(((0.1, 0.5), (0.2, 2.0), (0.5, 5.0), (1.0, 30.0)))
-        self.network = Network(sim, latency_ms)
+        self.network = sim.network
+        self.network.latency_ms = rng.choice(((0.1, 0.5), (0.2, 2.0), (0.5, 5.0), (1.0, 30.0)))
         self.checks = Checks()
         self.histories = Histories()
         self.damaged: Head | None = None
         """The head with an emptied or damaged disk, until it is replaced."""
         compact_bytes = rng.choice((4_000, 12_000, 1 << 30))
-        self.tuning = {
+        limits = {
             (raft_log, "KEEP_ENTRIES"): rng.choice((5, 100, raft_log.KEEP_ENTRIES)),
             (library, "BATCH_BYTES"): rng.choice((1, 300, library.BATCH_BYTES)),
             (snapshots, "PART_BYTES"): rng.choice((700, snapshots.PART_BYTES)),
@@ -105,12 +100,14 @@ class World:
         }
         if options.small:
             compact_bytes = 4_000
-            self.tuning = {key: min(value, small) for (key, value), small in zip(self.tuning.items(), SMALL)}
-            self.tuning[flow_control, "WINDOW_BYTES"] = SMALL_WINDOW_BYTES
+            limits = {key: min(value, small) for (key, value), small in zip(limits.items(), SMALL)}
+            limits[flow_control, "WINDOW_BYTES"] = SMALL_WINDOW_BYTES
+        sim.constants = limits  # With small ones, little data needs snapshots and several messages.
+        self.network.fragmentation = rng.choice((0.0, 0.0, 0.3))
         hooks = hooks_kind(Timing(), compact_bytes, self.checks)
         self.config = Config(infeasible_timeout_ms=10**9)
-        self.endpoints = [f"tcp:head{number}:1" for number in range(options.heads)]
-        self.heads = [Head(sim, self.network, name, self.endpoints, self.config, hooks) for name in self.endpoints]
+        self.heads = make_heads(sim, options.heads, self.config, hooks)
+        self.endpoints = [head.endpoint for head in self.heads]
         kinds: list[type[Client]] = [
             TableClient,
             CounterClient,
@@ -119,11 +116,10 @@ class World:
             WatchClient,
             ReaderClient,
         ]
-        self.checks.heads = self.heads
         self.clients = [kinds[number % len(kinds)](self, f"client{number}") for number in range(options.clients)]
         nodes = options.nodes if options.clients else 1
-        self.nodes = [Member(self, f"tcp:node{number}:1", b"node%-12d" % number) for number in range(nodes)]
-        self.home = Member(self, "tcp:home:1", NODE)
+        self.nodes = [Member(self, f"node{number}", b"node%-12d" % number) for number in range(nodes)]
+        self.home = Member(self, "home", NODE)
         """The node of the job's driver. It is never killed."""
         self._node_faults = MemberFaults(self)
         drawn = options.schedule is None
@@ -147,8 +143,8 @@ class World:
             return max(leaders, key=lambda head: head.engine.term, default=self.heads[0])
         return self.heads[target]
 
-    def restart_at(self, process: Process, delay_ms: float) -> None:
-        self._restarts[process.name] = self.sim.now_ms + delay_ms
+    def restart_at(self, machine: ReactorMachine, delay_ms: float) -> None:
+        self._restarts[machine.name] = self.sim.now_ms + delay_ms
 
     def until(self, delay_ms: float, end: Callable[[], object]) -> None:
         """Schedules a fault's end: after the delay, or when all faults end."""
@@ -182,31 +178,34 @@ class World:
 
     def run(self) -> str:
         """Runs all phases. Returns a liveness failure, or "". Safety violations are in `problems`."""
-        with _tuned(self.tuning), _log_to(self.sim):
-            for head in self.heads:
-                head.run()
-            self._supervise()
-            if not self._run(FORM_MS, lambda: any(head.leads for head in self.heads)):
-                return "" if self.problems else f"no leader within {FORM_MS:.0f} ms of the start: {self.show()}"
-            stuck = self._prepare()
-            if stuck or self.problems:
-                return stuck
-            for node in self.nodes:
-                node.run()
-            self._node_faults.begin()
-            for client in self.clients:
-                client.run()
-            begin_ms = self.sim.now_ms
-            for fault in self.wanted:
-                self.sim.at(begin_ms + fault.at_ms, partial(self._fault, fault))
-            self._run(self.options.seconds * 1000.0, None)
-            if self.problems or self.errors:
-                return ""
-            stuck = self._converge()
-            if not stuck and not self.problems and not self.errors:
-                self.checks.histories(self.histories)
-                self.checks.ends(self.heads, self.histories.acknowledged)
+        with self.sim:
+            return self._play()
+
+    def _play(self) -> str:
+        for head in self.heads:
+            head.start()
+        self._supervise()
+        if not self._run(FORM_MS, lambda: any(head.leads for head in self.heads)):
+            return "" if self.problems else f"no leader within {FORM_MS:.0f} ms of the start: {self.show()}"
+        stuck = self._prepare()
+        if stuck or self.problems:
             return stuck
+        for node in self.nodes:
+            node.start()
+        self._node_faults.begin()
+        for client in self.clients:
+            client.start()
+        begin_ms = self.sim.now_ms
+        for fault in self.wanted:
+            self.sim.at(begin_ms + fault.at_ms, partial(self._fault, fault))
+        self._run(self.options.seconds * 1000.0, None)
+        if self.problems or self.errors:
+            return ""
+        stuck = self._converge()
+        if not stuck and not self.problems and not self.errors:
+            self.checks.histories(self.histories)
+            self.checks.ends(self.heads, self.histories.acknowledged)
+        return stuck
 
     @property
     def problems(self) -> list[str]:
@@ -215,11 +214,11 @@ class World:
     @property
     def errors(self) -> list[str]:
         """Unexpected exceptions."""
-        return errors_of((*self.heads, *self.clients, *self.nodes, self.home))
+        return self.sim.errors
 
     def show(self) -> str:
         heads = "; ".join(head.show() for head in self.heads)
-        waiting = [client.name for client in self.clients if client.busy or not client.running]
+        waiting = [client.name for client in self.clients if client.busy or not client.booted]
         return f"{heads}; clients that wait: {', '.join(waiting) or 'none'}"
 
     def _run(self, duration_ms: float, done: Callable[[], bool] | None) -> bool:
@@ -245,11 +244,11 @@ class World:
 
     def _prepare(self) -> str:
         """The driver's node, and a job, so that actors can be made."""
-        self.home.run()
+        self.home.start()
         if not self._run(FORM_MS, lambda: self.home.registered):
             return "" if self.problems else f"the first node did not join: {self.show()}"
         setter = _JobRegistrar(self)
-        setter.start(self.config)
+        setter.start()
         if self._run(FORM_MS, lambda: len(setter.answers) == 1):
             setter.crash(why="done")
             return ""
@@ -295,7 +294,7 @@ class World:
             return f"not one leader: {self.show()}"
         if len({(engine.term, engine.last_applied, engine.last_index) for engine in engines}) != 1:
             return f"the heads differ: {self.show()}"
-        if any(client.busy or not client.running for client in self.clients):
+        if any(client.busy or not client.booted for client in self.clients):
             return f"clients wait for answers: {self.show()}"
         state = self.heads[0].replica.state if self.heads[0].replica is not None else None
         assert state is not None
@@ -323,11 +322,11 @@ class World:
                 if head.lost:
                     head.empty()
                     head.joining = True
-                head.run()
+                head.start()
         for client in self.clients:
             if not client.running and client.life and now_ms >= self._restarts.get(client.name, now_ms):
                 self._restarts.pop(client.name, None)
-                client.run()
+                client.start()
         if self.damaged is not None and self.damaged.running and self.damaged.member and self.whole:
             self.sim.note(f"{self.damaged.name} is replaced")
             self.damaged.joining = False
@@ -358,49 +357,14 @@ class World:
         return newest is not None and find(newest.members, head.replica_id) is not None
 
 
-class _JobRegistrar(Process):
+class _JobRegistrar(ReactorMachine):
     """Registers the job that the clients need."""
 
     def __init__(self, world: World) -> None:
-        super().__init__(world.sim, world.network, "setter")
+        super().__init__(world.sim, "setter", world.config)
         self._heads = list(world.endpoints)
         self.answers: list[str] = []
 
-    def boot(self, reactor: object) -> None:
-        gcs = GcsClient(reactor, self._heads, b"setter")  # type: ignore[arg-type]
+    def boot(self, reactor: Reactor) -> None:
+        gcs = GcsClient(reactor, self._heads, b"setter")
         gcs.command(c.AddJob(JOB, DRIVER, 1, NODE, "sim", ""), lambda result: self.answers.append(str(result)))
-
-
-@contextmanager
-def _tuned(tuning: dict[tuple[ModuleType, str], int]) -> Iterator[None]:
-    """Small limits, so that snapshots and several messages are needed for little data."""
-    with ExitStack() as stack:
-        for (module, name), value in tuning.items():
-            stack.enter_context(patch.object(module, name, value))
-        yield
-
-
-@contextmanager
-def _log_to(sim: Simulation) -> Iterator[None]:
-    """Redirects the production log into the event log."""
-
-    def note(record: logging.LogRecord) -> None:
-        text = record.getMessage()
-        if record.exc_info and record.exc_info[1] is not None:
-            text += f" ({record.exc_info[1]!r})"
-        sim.note(f"    log: {record.levelname.lower()}: {text[:300]}")
-
-    logger = logging.getLogger("ftray")
-    lines = LogHandler(note)
-    lines.setLevel(logging.WARNING)
-    level = logger.level
-    propagate = logger.propagate
-    logger.addHandler(lines)
-    logger.setLevel(logging.WARNING)
-    logger.propagate = False
-    try:
-        yield
-    finally:
-        logger.removeHandler(lines)
-        logger.setLevel(level)
-        logger.propagate = propagate

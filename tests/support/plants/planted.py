@@ -52,8 +52,6 @@ class Planted:
     options: Options
     seeds_max: int
     hooks: type[Hooks] = Hooks
-    first: int = 0
-    """The seed to begin with: one near which it is seen, so that the tests are quick."""
 
     @property
     def name(self) -> str:
@@ -359,29 +357,29 @@ LOSSES = tuple(Fault(number, 500.0 + 1200.0 * number, "lose_disk", number % 3, 0
 
 
 PLANTED = (
-    Planted(former_tables_count, replace(_options("disk"), clients=4, seconds=8.0, schedule=LOSSES), 20, first=1),
+    Planted(former_tables_count, replace(_options("disk"), clients=4, seconds=8.0, schedule=LOSSES), 20),
     Planted(reply_before_sync, _options("crash"), 20),
-    Planted(double_vote_counted, _options("crash", heads=5), 40, first=5),
+    Planted(double_vote_counted, _options("crash", heads=5), 40),
     Planted(snapshot_without_its_sessions, _options("crash", pause_ms=60.0, small=True), 30),
-    Planted(watch_resume_off_by_one, _options("crash", "cut"), 20, first=7),
-    Planted(watch_resume_off_by_one_at_a_follower, _options("crash", "cut"), 30, first=16),
+    Planted(watch_resume_off_by_one, _options("crash", "cut"), 20),
+    Planted(watch_resume_off_by_one_at_a_follower, _options("crash", "cut"), 30),
     Planted(follower_answers_before_it_is_there, _options("crash", "cut", "freeze"), 30),
-    Planted(follower_says_what_is_not_there, _options("crash", "cut", "lag"), 30, first=6),
-    Planted(stale_leader_serves_a_fresh_read, _options("cut", "clock", pause_ms=40.0), 40, first=20),
+    Planted(follower_says_what_is_not_there, _options("crash", "cut", "lag"), 30),
+    Planted(stale_leader_serves_a_fresh_read, _options("cut", "clock", pause_ms=40.0), 40),
     Planted(vote_lost_on_restart, _options("crash", "cut"), 30),
     Planted(term_forgotten, _options("crash", "cut"), 30),
-    Planted(torn_tail_accepted, _options("crash", "disk"), 30, first=68),
-    Planted(emptied_disk_votes_under_its_old_identity, _options("crash", "cut", "disk"), 30, NamedByEndpoint, first=3),
+    Planted(torn_tail_accepted, _options("crash", "disk"), 30),
+    Planted(emptied_disk_votes_under_its_old_identity, _options("crash", "cut", "disk"), 30, NamedByEndpoint),
     Planted(sessions_ignored, _options("crash", "cut"), 20),
-    Planted(votes_for_any_log, _options("crash", "cut"), 20, first=15),
+    Planted(votes_for_any_log, _options("crash", "cut"), 20),
     Planted(new_journals_name_not_synced, _options("crash", "disk"), 30),
-    Planted(new_journal_renamed_before_it_is_synced, _options("crash", "disk", small=True), 30, first=1),
+    Planted(new_journal_renamed_before_it_is_synced, _options("crash", "disk", small=True), 30),
     Planted(entries_during_a_compaction_lost, _options("crash", "disk", small=True), 30),
-    Planted(what_was_dropped_is_under_way_for_ever, _options("cut", "disk", small=True), 30, first=6),
-    Planted(flipped_bit_accepted, replace(_options("disk"), clients=4, schedule=FLIPS), 40, first=23),
+    Planted(what_was_dropped_is_under_way_for_ever, _options("cut", "disk", small=True), 30),
+    Planted(flipped_bit_accepted, replace(_options("disk"), clients=4, schedule=FLIPS), 40),
     Planted(silence_is_death, _options("freeze", nodes=3), 20),
     Planted(an_outage_is_death, _options("outage", nodes=3), 10),
-    Planted(background_sync_not_awaited, _options("crash", "lag"), 20, first=1),
+    Planted(background_sync_not_awaited, _options("crash", "lag"), 20),
 )
 
 

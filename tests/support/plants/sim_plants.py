@@ -29,14 +29,14 @@ from property_tests.searches.heads.runner import run_seed
 @contextmanager
 def a_set_decides() -> Iterator[None]:
     """An order that comes from a set of bytes: the same within a process, another one in the next."""
-    real = Head.after_batch
+    real = Head.after_poll
     with pytest.MonkeyPatch.context() as patch:
 
-        def after_batch(head: Head) -> None:
+        def after_poll(head: Head) -> None:
             real(head)
             head.sim.count(b"".join({b"head %d" % number for number in range(6)}))
 
-        patch.setattr(Head, "after_batch", after_batch)
+        patch.setattr(Head, "after_poll", after_poll)
         yield
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -36,7 +36,7 @@ class Cluster:
         self._count(patch, RaftHost, "_check_dials", lambda host: host.endpoint)
         self._count(patch, Engine, "tick", lambda engine: engine._raft._ftray_owner.endpoint)
         for head in self.world.heads:
-            head.run()
+            head.start()
 
     def _count(self, patch: pytest.MonkeyPatch, kind: type, name: str, who: Callable[[Any], str]) -> None:
         real = getattr(kind, name)
@@ -64,8 +64,10 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    return Cluster(monkeypatch)
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    made = Cluster(monkeypatch)
+    with made.world.sim:
+        yield made
 
 
 def test_idle_heads_do_next_to_nothing(cluster: Cluster) -> None:
@@ -75,7 +77,7 @@ def test_idle_heads_do_next_to_nothing(cluster: Cluster) -> None:
     assert leader.leads and leader.engine.term == term
     for head in cluster.world.heads:
         done = {
-            what: cluster.counts[what, head.name] / SECONDS
+            what: cluster.counts[what, head.endpoint] / SECONDS
             for what in ("_iterate", "tick", "on_message", "_check_dials")
         }
         messages = 2 * ANSWERS if head is leader else APPENDS
@@ -153,6 +155,8 @@ def test_the_fast_path_never_overtakes_pending_work_or_a_sync(cluster: Cluster) 
     engine = leader.engine
     follower = next(head for head in cluster.world.heads if head is not leader)
     follows = follower.replica
+    for each in (replica, follows):
+        each.raft_log.journal.files.spend_ms = lambda ms: None  # The test syncs from outside the process.
     link = follows._peers.link_to(leader.replica_id)
     last = engine.last_index
     same = m.encode(m.Append(engine.term, 0, last, last, engine.last_term, ()))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
@@ -14,20 +16,20 @@ from ftray.gcs.replica import SingleReplica
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Result, Table, kv_key
-from ftray.sim.kernel.disk import Disk, SimFiles
-from ftray.sim.kernel.engine import Simulation
+from ftray.sim.kernel.disk import SimFiles
 from property_tests.searches.heads.checks import Checks
 from property_tests.searches.heads.faults import Fault
-from property_tests.searches.heads.head import CLUSTER, Head, Hooks
-from property_tests.searches.heads.network import Network
-from property_tests.searches.heads.process import Process
+from property_tests.searches.heads.head import Head, Hooks, make_heads
+from property_tests.searches.heads.machines import CLUSTER, PORT, Kernel, ReactorMachine
+from property_tests.searches.heads.network import between
 from property_tests.searches.heads.runner import run_seed
 from property_tests.searches.heads.world import Options
 from property_tests.searches.search import LIVENESS
 
 pytestmark = pytest.mark.heavy
 
-COMPACT_BYTES = 1_000
+COMPACT_BYTES = 1_500
+"""Small, but more than a compacted journal: a compaction that begins as another one ends waits for that one's sync."""
 
 
 class Lag(NamedTuple):
@@ -50,34 +52,29 @@ FAILURES: dict[str, Callable[[Head], None]] = {
 }  # fmt: skip
 
 
-class SingleHead(Process):
+class SingleHead(ReactorMachine):
     """A head that was started without `--heads`."""
 
-    def __init__(self, sim: Simulation, network: Network) -> None:
-        super().__init__(sim, network, "tcp:head:1")
-        self.disk = Disk(sim.stream("disk"))
-
-    def run(self) -> None:
-        self.start(Config())
-
     def boot(self, reactor: Any) -> None:
-        files = SimFiles(self.disk, self.spend, reactor.now_ms)
+        files = self.open_files()
         self.replica = SingleReplica("/gcs", CLUSTER, compact_bytes=COMPACT_BYTES, now_ms=reactor.now_ms, files=files)
-        reactor.listen(self.name, GcsServer(reactor, self.replica, reactor.config).accept)
+        reactor.listen(self.endpoint, GcsServer(reactor, self.replica, reactor.config).accept)
 
     def crash(self, power: bool = False, why: str = "killed") -> None:
         self.disk.lose_power()
         super().crash(power, why)
 
 
-class Writer(Process):
+class Writer(ReactorMachine):
     """A raylet's GCS client."""
 
-    endpoints: list[str]
+    def __init__(self, sim: Kernel, endpoints: list[str]) -> None:
+        super().__init__(sim, f"writer{len(sim.machines)}", Config())
+        self.endpoints = endpoints
+        self.results: list[Result] = []
 
     def boot(self, reactor: Any) -> None:
         self.gcs = GcsClient(reactor, self.endpoints, reactor.draw(16), reactor.draw(16))
-        self.results: list[Result] = []
 
     def put(self, again: bool = False) -> None:
         def done(result: Result) -> None:
@@ -92,24 +89,21 @@ class Writer(Process):
 class Cluster:
     """`heads` Raft heads, or a `SingleHead` for 0."""
 
-    def __init__(self, seed: int = 0, heads: int = 3, lag: Lag | None = None) -> None:
-        self.sim = Simulation(seed)
-        self.network = Network(self.sim, (0.1, 0.5))
+    def __init__(self, stack: ExitStack, seed: int = 0, heads: int = 3, lag: Lag | None = None) -> None:
+        self.sim = stack.enter_context(Kernel(seed))
+        self.network = self.sim.network
         self.checks = Checks()
-        names = [f"tcp:head{number}:1" for number in range(heads)]
         hooks = Hooks(Timing(), COMPACT_BYTES, self.checks)
-        self.checks.heads = [Head(self.sim, self.network, name, names, Config(), hooks) for name in names]
-        self.heads: list[Any] = list(self.checks.heads) or [SingleHead(self.sim, self.network)]
+        self.heads: list[Any] = make_heads(self.sim, heads, Config(), hooks) or [SingleHead(self.sim, "head", Config())]
         self.set_lag(lag or Lag())
         for head in self.heads:
-            head.run()
+            head.start()
         self.writer = self.add_writer()
         self.write_ms()
 
     def add_writer(self, *endpoints: str) -> Writer:
-        writer = Writer(self.sim, self.network, f"writer{len(self.network.machines)}")
-        writer.endpoints = list(endpoints) or [head.name for head in self.heads]
-        writer.start(Config())
+        writer = Writer(self.sim, list(endpoints) or [head.endpoint for head in self.heads])
+        writer.start()
         return writer
 
     def add_load(self) -> list[Writer]:
@@ -121,8 +115,8 @@ class Cluster:
 
     def set_lag(self, lag: Lag, *only: Head) -> None:
         heads = only or self.heads
-        self.network.latencies = [(head.name, lag.round_trip_ms) for head in heads]
-        self.network.losses = [(head.name, lag.loss) for head in heads]
+        self.network.latencies = [(head, lag.round_trip_ms) for head in heads]
+        self.network.losses = [(head, lag.loss) for head in heads]
         for head in heads:
             head.disk.throttles_ms = [lag.sync_ms]
 
@@ -134,8 +128,7 @@ class Cluster:
     def run(self, duration_ms: float, done: Callable[[], Any] | None = None) -> None:
         assert self.sim.run(self.sim.now_ms + duration_ms, done) or done is None, "\n".join(self.sim.log)
         assert not self.checks.problems
-        for process in self.network.machines.values():
-            assert not process.errors and not (process.reactor and process.reactor.handler_errors)
+        assert not self.sim.errors
 
     def write_ms(self) -> float:
         began_ms = self.sim.now_ms
@@ -145,8 +138,18 @@ class Cluster:
         return self.sim.now_ms - began_ms
 
 
-def failover_ms(seed: int, lag: Lag, failure: str, sudden: bool, heads: int = 3) -> float:
-    cluster = Cluster(seed, heads, None if sudden else lag)
+NewCluster = Callable[..., Cluster]
+
+
+@pytest.fixture
+def new_cluster() -> Iterator[NewCluster]:
+    """Makes a cluster, whose kernel lasts until the end of the test."""
+    with ExitStack() as stack:
+        yield partial(Cluster, stack)
+
+
+def failover_ms(new_cluster: NewCluster, seed: int, lag: Lag, failure: str, sudden: bool, heads: int = 3) -> float:
+    cluster = new_cluster(seed, heads, None if sudden else lag)
     cluster.run(1_500.0)
     leader = cluster.leader
     cluster.set_lag(lag)
@@ -157,21 +160,21 @@ def failover_ms(seed: int, lag: Lag, failure: str, sudden: bool, heads: int = 3)
 @pytest.mark.parametrize("sudden", [False, True])
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("lag", [FAR, THROTTLED, BOTH, LOSSY, Lag(600.0)], ids=str)
-def test_slow_heads_form_a_cluster_and_fail_over(lag: Lag, failure: str, sudden: bool) -> None:
-    assert failover_ms(1, lag, failure, sudden) < lag.failover_ms
+def test_slow_heads_form_a_cluster_and_fail_over(new_cluster: NewCluster, lag: Lag, failure: str, sudden: bool) -> None:
+    assert failover_ms(new_cluster, 1, lag, failure, sudden) < lag.failover_ms
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_distant_heads_do_not_split_the_vote(seed: int) -> None:
-    cluster = Cluster(seed, lag=FAR)
+def test_distant_heads_do_not_split_the_vote(new_cluster: NewCluster, seed: int) -> None:
+    cluster = new_cluster(seed, lag=FAR)
     term = cluster.leader.engine.term
     cluster.leader.crash()
     assert cluster.leader.engine.term == term + 1
 
 
 @pytest.mark.parametrize("which", ["all", "leader", "follower"])
-def test_the_leader_stays_when_slowness_starts_and_ends(which: str) -> None:
-    cluster = Cluster()
+def test_the_leader_stays_when_slowness_starts_and_ends(new_cluster: NewCluster, which: str) -> None:
+    cluster = new_cluster()
     cluster.run(1_500.0)
     leader = cluster.leader
     term = cluster.leader.engine.term
@@ -184,8 +187,8 @@ def test_the_leader_stays_when_slowness_starts_and_ends(which: str) -> None:
 
 
 @pytest.mark.parametrize(("failure", "limit_ms"), [("kill", 50.0), ("freeze", 600.0)])
-def test_failover_is_fast_again_after_slowness(failure: str, limit_ms: float) -> None:
-    cluster = Cluster(lag=BOTH)
+def test_failover_is_fast_again_after_slowness(new_cluster: NewCluster, failure: str, limit_ms: float) -> None:
+    cluster = new_cluster(lag=BOTH)
     cluster.set_lag(Lag())
     cluster.run(3_000.0)
     cluster.write_ms()
@@ -193,33 +196,35 @@ def test_failover_is_fast_again_after_slowness(failure: str, limit_ms: float) ->
     assert cluster.write_ms() < limit_ms
 
 
-def test_a_lossy_network_causes_few_elections() -> None:
-    cluster = Cluster(lag=LOSSY)
+def test_a_lossy_network_causes_few_elections(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(lag=LOSSY)
     cluster.run(40_000.0)
     assert cluster.leader.engine.term <= 3
 
 
-def test_leadership_is_transferred_between_slow_heads() -> None:
-    cluster = Cluster(lag=BOTH)
+def test_leadership_is_transferred_between_slow_heads(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(lag=BOTH)
     cluster.add_load()
     leader = cluster.leader
     results = []
     successor = next(head for head in cluster.heads if head is not leader)
-    leader.replica.transfer_leadership(successor.replica_id, results.append)
+    leader.handle(partial(leader.replica.transfer_leadership, successor.replica_id, results.append))
     cluster.run(10_000.0, lambda: results)
     assert results[0].ok and cluster.leader is successor
 
 
-def test_a_leader_whose_disk_hangs_is_replaced() -> None:
-    cluster = Cluster()
+def test_a_leader_whose_disk_hangs_is_replaced(new_cluster: NewCluster) -> None:
+    cluster = new_cluster()
     cluster.run(1_500.0)
     cluster.set_lag(Lag(sync_ms=60_000.0), cluster.leader)
     assert cluster.write_ms() < 3_500.0
 
 
 @pytest.mark.parametrize("heads", [0, 1, 3])
-def test_slow_syncs_and_compactions_do_not_block_the_loop(heads: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(heads=heads, lag=THROTTLED)
+def test_slow_syncs_and_compactions_do_not_block_the_loop(
+    new_cluster: NewCluster, heads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = new_cluster(heads=heads, lag=THROTTLED)
     journals = list(cluster.heads[0].disk.durable_names.values())
     for name in ("fdatasync", "sync_directory"):
         monkeypatch.setattr(SimFiles, name, lambda *_: pytest.fail("a sync on the loop"))
@@ -230,8 +235,8 @@ def test_slow_syncs_and_compactions_do_not_block_the_loop(heads: int, monkeypatc
 
 
 @pytest.mark.parametrize("heads", [0, 1, 3])
-def test_a_fresh_read_waits_for_the_write_before_it(heads: int) -> None:
-    cluster = Cluster(heads=heads, lag=THROTTLED)
+def test_a_fresh_read_waits_for_the_write_before_it(new_cluster: NewCluster, heads: int) -> None:
+    cluster = new_cluster(heads=heads, lag=THROTTLED)
     cluster.add_load()
     writer = cluster.writer
     records = []
@@ -242,56 +247,61 @@ def test_a_fresh_read_waits_for_the_write_before_it(heads: int) -> None:
 
 
 @pytest.mark.parametrize("heads", [0, 1, 3])
-def test_acknowledged_writes_survive_power_losses_during_background_syncs(heads: int) -> None:
-    cluster = Cluster(heads=heads, lag=Lag(sync_ms=40.0))
+def test_acknowledged_writes_survive_power_losses_during_background_syncs(new_cluster: NewCluster, heads: int) -> None:
+    cluster = new_cluster(heads=heads, lag=Lag(sync_ms=40.0))
     writers = cluster.add_load()
     for number in range(8):
         cluster.run(13.0 * number)
         cluster.write_ms()
         for head in cluster.heads:
             head.crash(power=True)
-            head.run()
+            head.start()
     cluster.write_ms()
     state = (cluster.leader if heads else cluster.heads[0]).replica.state
     for writer in (cluster.writer, *writers):
         assert writer.results and all(state.kv_get(writer.name, b"%d" % key) for key in range(len(writer.results)))
 
 
-def reconnect_ms(seed: int, heads: int, everyone: bool, outage_ms: float) -> float:
-    cluster = Cluster(seed, heads)
-    names = list(cluster.network.machines)
-    cut = [(a, b) for a in names for b in names if a != b and (everyone or cluster.writer.name in (a, b))]
+def reconnect_ms(new_cluster: NewCluster, seed: int, heads: int, everyone: bool, outage_ms: float) -> float:
+    cluster = new_cluster(seed, heads)
+    machines = cluster.sim.machines
+    cut = between(machines if everyone else [cluster.writer], machines)
     cluster.network.cut(cut)
     cluster.run(outage_ms)
-    for link in cluster.writer.reactor.links.values():
-        link.arrives_ms = cluster.sim.now_ms + outage_ms if link.other else 0.0  # TCP has backed off
+    ends = [link.sock.endpoint for link in cluster.writer.reactor.links.values()]
+    backed_off_ms = cluster.sim.now_ms + outage_ms
+    cluster.network.hold(lambda end: backed_off_ms if end.peer in ends else 0.0, 0.0)  # TCP has backed off
     cluster.network.heal(cut, broken=everyone and heads > 0)
     return cluster.write_ms()
 
 
 @pytest.mark.parametrize("outage_ms", [8_000.0, 45_000.0])
 @pytest.mark.parametrize(("heads", "everyone"), [(0, True), (3, False), (3, True)])
-def test_a_raylet_is_served_within_a_second_after_an_outage(heads: int, everyone: bool, outage_ms: float) -> None:
-    assert reconnect_ms(0, heads, everyone, outage_ms) < 1_000.0
+def test_a_raylet_is_served_within_a_second_after_an_outage(
+    new_cluster: NewCluster, heads: int, everyone: bool, outage_ms: float
+) -> None:
+    assert reconnect_ms(new_cluster, 0, heads, everyone, outage_ms) < 1_000.0
 
 
 @pytest.mark.parametrize("balanced", [False, True])
 @pytest.mark.parametrize("heads", [0, 1, 3])
-def test_a_client_that_reaches_heads_only_through_aliases_follows_the_leader(heads: int, balanced: bool) -> None:
-    cluster = Cluster(heads=heads)
-    names = [head.name for head in cluster.heads]
-    forwarded = {f"tcp:gateway:{port}": [name] for port, name in enumerate(names)}
-    cluster.network.aliases = {"tcp:balancer:1": names} if balanced else forwarded
-    cluster.writer = cluster.add_writer(*cluster.network.aliases)
-    cluster.network.behind_nat.add(cluster.writer.name)
+def test_a_client_that_reaches_heads_only_through_aliases_follows_the_leader(
+    new_cluster: NewCluster, heads: int, balanced: bool
+) -> None:
+    cluster = new_cluster(heads=heads)
+    forwarded = {f"198.19.0.{number}": [head] for number, head in enumerate(cluster.heads, 1)}
+    cluster.network.aliases = {"198.19.0.1": list(cluster.heads)} if balanced else forwarded
+    aliases = [f"tcp:{address}:{PORT}" for address in cluster.network.aliases]
+    cluster.writer = cluster.add_writer(*aliases)
+    cluster.network.behind_nat.add(cluster.writer)
     for _ in range(5):
         assert cluster.write_ms() < 2_000.0
         leader = cluster.leader if heads else cluster.heads[0]
         leader.crash()
         cluster.run(300.0)
-        leader.run()
-    assert set(cluster.network.aliases) <= set(cluster.writer.gcs.endpoints)
-    assert set(cluster.writer.gcs.heads) == set(names if heads else ())
+        leader.start()
+    assert set(aliases) <= set(cluster.writer.gcs.endpoints)
+    assert set(cluster.writer.gcs.heads) == {head.endpoint for head in cluster.heads if heads}
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from ftray.gcs.state.tables import NodeState
 from property_tests.searches.heads.head import Head
 from property_tests.searches.heads.members import Member
-from property_tests.searches.heads.world import Options, World, _log_to, _tuned
+from property_tests.searches.heads.world import Options, World
 
 CALM = Options(faults=(), clients=1, schedule=())
 
@@ -22,11 +22,11 @@ class Nodes(World):
 
     def begin(self) -> None:
         for head in self.heads:
-            head.run()
+            head.start()
         assert self._run(5_000.0, lambda: any(head.leads for head in self.heads))
-        self.home.run()
+        self.home.start()
         for node in self.nodes:
-            node.run()
+            node.start()
         assert self._run(5_000.0, lambda: all(node.registered for node in (*self.nodes, self.home)))
         self._run(3_000.0, None)  # a new leader gives everybody time
 
@@ -53,7 +53,7 @@ class Nodes(World):
 
 def led(test: Callable[[Nodes], None], seed: int) -> None:
     world = Nodes(seed)
-    with _tuned(world.tuning), _log_to(world.sim):
+    with world.sim:
         world.begin()
         test(world)
     assert world.problems == [] and world.errors == []

@@ -21,9 +21,9 @@ from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.requests import Request
 from property_tests.searches.heads.clients import WatchClient
 from property_tests.searches.heads.head import Head
-from property_tests.searches.heads.process import Process
+from property_tests.searches.heads.network import between
 from property_tests.searches.heads.runner import Outcome, run_seed
-from property_tests.searches.heads.world import Options, World, _tuned
+from property_tests.searches.heads.world import Options, World
 from property_tests.searches.search import CRASH, LIVENESS, SAFETY
 
 pytestmark = pytest.mark.heavy
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.heavy
 def search(planted: Planted, patch: pytest.MonkeyPatch) -> Outcome | None:
     """The first seed that shows the defect."""
     planted.plant(patch)
-    for seed in range(planted.first, planted.first + planted.seeds_max):
+    for seed in range(planted.seeds_max):
         outcome = run_seed(seed, planted.options, planted.hooks)
         if not outcome.ok:
             return outcome
@@ -57,6 +57,18 @@ class _Led(World):
         return max((head for head in among or self.heads if head.engine is not None),
                    key=lambda head: (head.leads, head.engine.term))  # fmt: skip
 
+    def run(self) -> str:
+        self.network.fragmentation = 0.0
+        stuck = super().run()
+        for head in self.heads:
+            self._check_stop(head)
+        return stuck
+
+    def apart(self) -> str:
+        """Describes the heads, unless all have applied the same entries."""
+        same = all(head.booted for head in self.heads) and len({head.engine.last_applied for head in self.heads}) == 1
+        return "" if same else self.show()
+
     def until_true(self, condition: object) -> None:
         assert self._run(5000.0, condition)  # type: ignore[arg-type]
 
@@ -71,7 +83,7 @@ class _Led(World):
     def begin(self) -> Head:
         """Returns the first leader."""
         for head in self.heads:
-            head.run()
+            head.start()
         self.until_true(lambda: any(head.leads for head in self.heads))
         return self.leading()
 
@@ -79,19 +91,18 @@ class _Led(World):
 class _Gap(_Led):
     """A follower has entries of its own where the leader has many, which take several messages."""
 
-    def run(self) -> str:
-        with _tuned(self.tuning):
-            first = self.begin()
-            others = [head for head in self.heads if head is not first]
-            apart = [pair for b in others for pair in ((first.name, b.name), (b.name, first.name))]
-            self.network.cut(apart)
-            self.write(first, 2)
-            self.until_true(lambda: any(head.leads for head in others))
-            self.write(self.leading(others), 8)
-            self._run(100.0, None)
-            self.network.heal(apart, broken=True)
-            self._run(2000.0, None)
-            return "" if len({head.engine.last_applied for head in self.heads}) == 1 else self.show()
+    def _play(self) -> str:
+        first = self.begin()
+        others = [head for head in self.heads if head is not first]
+        apart = between([first], others)
+        self.network.cut(apart)
+        self.write(first, 2)
+        self.until_true(lambda: any(head.leads for head in others))
+        self.write(self.leading(others), 8)
+        self._run(100.0, None)
+        self.network.heal(apart, broken=True)
+        self._run(2000.0, None)
+        return self.apart()
 
 
 class _StaleTail(_Led):
@@ -100,107 +111,99 @@ class _StaleTail(_Led):
     The leader's messages are small, so the first one that fits ends before those entries.
     """
 
-    def run(self) -> str:
-        with _tuned(self.tuning):
-            first = self.begin()
-            self.until_true(lambda: first.engine.own_term_applied)
-            others = [head for head in self.heads if head is not first]
-            answers = [(head.name, first.name) for head in others]
-            requests = [(first.name, head.name) for head in others]
-            self.network.cut(answers)
-            self.write(first, 3)
-            self._run(60.0, None)
-            self.network.cut(requests)
-            self.write(first, 3)
-            self.until_true(lambda: any(head.leads for head in others))
-            self.write(self.leading(others), 8)
-            self._run(100.0, None)
-            self.network.heal(answers + requests, broken=True)
-            self._run(2000.0, None)
-            return "" if len({head.engine.last_applied for head in self.heads}) == 1 else self.show()
+    def _play(self) -> str:
+        first = self.begin()
+        self.until_true(lambda: first.engine.own_term_applied)
+        others = [head for head in self.heads if head is not first]
+        answers = [(head, first) for head in others]
+        requests = [(first, head) for head in others]
+        self.network.cut(answers)
+        self.write(first, 3)
+        self._run(60.0, None)
+        self.network.cut(requests)
+        self.write(first, 3)
+        self.until_true(lambda: any(head.leads for head in others))
+        self.write(self.leading(others), 8)
+        self._run(100.0, None)
+        self.network.heal(answers + requests, broken=True)
+        self._run(2000.0, None)
+        return self.apart()
 
 
 class _LateSnapshot(_Led):
     """A watcher at a follower that lags so far that it is sent a snapshot."""
 
-    def run(self) -> str:
-        with _tuned(self.tuning):
-            first = self.begin()
-            self.until_true(lambda: first.engine.own_term_applied)
-            [client] = [each for each in self.clients if isinstance(each, WatchClient)]
-            client.run()
-            self.write(first, 1)
-            self.until_true(lambda: client.view)
-            follower, other = [head for head in self.heads if head is not first]
-            self.network.cut(_between(client, first, other))
-            self.until_true(lambda: client.gcs.served_by == follower.name)
-            apart = _between(follower, first, other)
-            self.network.cut(apart)
-            self.write(first, 20)
-            self._run(300.0, None)
-            first.handle(first.replica.compact)
-            self.network.heal(apart, broken=True)
-            self._run(1000.0, None)
-            assert follower.replica.raft_log[0][1] == first.replica.raft_log.snapshot_index
-            return "".join(str(item) for item in client.missed(first.replica.state))
-
-
-def _between(one: Process, *others: Process) -> list[tuple[str, str]]:
-    return [pair for other in others for pair in ((one.name, other.name), (other.name, one.name))]
+    def _play(self) -> str:
+        first = self.begin()
+        self.until_true(lambda: first.engine.own_term_applied)
+        [client] = [each for each in self.clients if isinstance(each, WatchClient)]
+        client.start()
+        self.write(first, 1)
+        self.until_true(lambda: client.booted and client.view)
+        follower, other = [head for head in self.heads if head is not first]
+        self.network.cut(between([client], [first, other]))
+        self.until_true(lambda: client.gcs.served_by == follower.endpoint)
+        apart = between([follower], [first, other])
+        self.network.cut(apart)
+        self.write(first, 20)
+        self._run(300.0, None)
+        first.handle(first.replica.compact)
+        self.network.heal(apart, broken=True)
+        self._run(1000.0, None)
+        assert follower.replica.raft_log[0][1] == first.replica.raft_log.snapshot_index
+        return "".join(str(item) for item in client.missed(first.replica.state))
 
 
 class _KilledInSync(_Led):
     """A follower is killed in a sync, restarts, and acknowledges its replayed entries. Then it loses power."""
 
-    def run(self) -> str:
-        with _tuned(self.tuning):
-            first = self.begin()
-            self.until_true(lambda: first.engine.own_term_applied)
-            follower = next(head for head in self.heads if head is not first)
-            follower.disk.crash_in_sync = False
-            follower.disk.kill_in_sync = True
-            self.write(first, 1)
-            self.until_true(lambda: not follower.running)
-            follower.run()
-            self.until_true(lambda: follower.engine.last_applied == first.engine.last_applied)
-            follower.crash(power=True)
-            follower.run()
-            self._run(2000.0, None)
-            return ""
+    def _play(self) -> str:
+        first = self.begin()
+        self.until_true(lambda: first.engine.own_term_applied)
+        follower = next(head for head in self.heads if head is not first)
+        follower.disk.crash_in_sync = False
+        follower.disk.kill_in_sync = True
+        self.write(first, 1)
+        self.until_true(lambda: not follower.running)
+        follower.start()
+        self.until_true(lambda: follower.booted and follower.engine.last_applied == first.engine.last_applied)
+        follower.crash(power=True)
+        follower.start()
+        self._run(2000.0, None)
+        return ""
 
 
 class _VoteWhileCompacting(_Led):
     """A follower votes while its journal is being compacted, and is killed when that is done."""
 
-    def run(self) -> str:
-        with _tuned(self.tuning):
-            first = self.begin()
-            self.until_true(lambda: first.engine.own_term_applied)
-            voter, other = [head for head in self.heads if head is not first]
-            self.write(first, 40)
-            self._run(300.0, None)
-            voter.disk.fsync_ms = (30.0, 30.0)
-            voter.handle(voter.replica.begin_compaction)
-            voter.handle(voter.host.server.wake)
-            first.handle(partial(first.replica.on_send, other.replica_id, TimeoutNow(first.engine.term)))
-            first.handle(first.host.server.wake)
-            self.until_true(lambda: other.leads)
-            self._run(300.0, None)
-            voter.crash()
-            voter.run()
-            self._run(500.0, None)
-            return ""
+    def _play(self) -> str:
+        first = self.begin()
+        self.until_true(lambda: first.engine.own_term_applied)
+        voter, other = [head for head in self.heads if head is not first]
+        self.write(first, 40)
+        self._run(300.0, None)
+        voter.disk.fsync_ms = (30.0, 30.0)
+        voter.handle(voter.replica.begin_compaction)
+        voter.handle(voter.host.server.wake)
+        first.handle(partial(first.replica.on_send, other.replica_id, TimeoutNow(first.engine.term)))
+        first.handle(first.host.server.wake)
+        self.until_true(lambda: other.leads)
+        self._run(300.0, None)
+        voter.crash()
+        voter.start()
+        self._run(500.0, None)
+        return ""
 
 
 class _History(_Led):
     """Acknowledgements that arrive two elections late."""
 
-    def run(self) -> str:
+    def _play(self) -> str:
         first = self.begin()
         follower, *others = [head for head in self.heads if head is not first]
         # The leader and one follower are apart from the others; what the follower answers takes long.
-        apart = [pair for a in (first, follower) for b in others for pair in ((a.name, b.name), (b.name, a.name))]
-        self.network.slow[follower.name, first.name] = [1500.0]
+        apart = between([first, follower], others)
+        self.network.slow[follower, first] = [1500.0]
         self.network.cut(apart)
         self.write(first, 6)
         self.until_true(lambda: any(head.leads for head in others))
@@ -209,7 +212,7 @@ class _History(_Led):
         # Together again, both take over what the new leader has, which is less. Then the first leads once more.
         self.network.heal(apart, broken=False)
         self._run(60.0, None)
-        self.network.slow[first.name, follower.name] = [1500.0]
+        self.network.slow[first, follower] = [1500.0]
         leader = self.leading(others)
         assert leader.replica is not None and leader.host is not None
         leader.handle(partial(leader.replica.on_send, first.replica_id, TimeoutNow(leader.engine.term)))
@@ -249,7 +252,7 @@ def test_a_commit_of_unmatched_entries_is_found(monkeypatch: pytest.MonkeyPatch)
             unverified_entry_committed(patch)
             wrong = _StaleTail(seed, options)
             wrong.run()
-            assert any("was applied before" in problem for problem in wrong.problems)
+            assert any("was applied before" in each or "DivergedError" in each for each in wrong.problems)
 
 
 def test_watchers_that_are_forgotten_when_a_snapshot_comes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,7 +158,7 @@ def test_a_planted_defect_is_shrunk_and_replayed(name: str, tmp_path: Path, monk
     each = planted(name)
     each.plant(monkeypatch)
     monkeypatch.setattr(shrinking, "RUNS_MAX", 60)
-    outcomes = (run_seed(seed, each.options, each.hooks) for seed in range(each.first, each.first + each.seeds_max))
+    outcomes = (run_seed(seed, each.options, each.hooks) for seed in range(each.seeds_max))
     failed = next(outcome for outcome in outcomes if not outcome.ok)
     monkeypatch.chdir(tmp_path)
     words = [*failed.replay.split()[3:], "--json"]

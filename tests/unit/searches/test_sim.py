@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from ftray.base import system
 from ftray.base.config import Config
+from ftray.base.wire.handshake import ROLE_HEAD
+from ftray.base.wire.head_messages import RaftPacket
 from ftray.base.wire.messages import NodeFenced
+from ftray.base.wire.reactor import Link, Reactor
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, Record
 from ftray.gcs.state.commands import KvDelete
@@ -18,8 +23,7 @@ from ftray.gcs.state.handlers import HANDLERS
 from ftray.sim.kernel.disk import CrashError, Disk, SimFiles
 from ftray.sim.kernel.engine import Simulation
 from property_tests.searches.heads.faults import KINDS, schedule
-from property_tests.searches.heads.network import Network, SimLink
-from property_tests.searches.heads.process import Process, SimReactor
+from property_tests.searches.heads.machines import Kernel, ReactorMachine
 from property_tests.searches.heads.runner import run_seed
 from property_tests.searches.heads.world import Options, World
 from property_tests.searches.search import CRASH, LIVENESS, SAFETY
@@ -161,157 +165,195 @@ def test_a_new_name_is_kept_only_when_the_directory_was_synced(monkeypatch: pyte
 # --- network and processes --------------------------------------------------------------------------------------------
 
 
-class Peer(Process):
-    """Echoes what it is sent, and notes what happens."""
+class Peer(ReactorMachine):
+    """Notes what it is sent, and what happens to its links."""
 
-    def __init__(self, sim: Simulation, network: Network, name: str) -> None:
-        super().__init__(sim, network, name)
+    def __init__(self, sim: Kernel, name: str) -> None:
+        super().__init__(sim, name, Config())
         self.seen: list[Any] = []
-        self.start(Config())
+        self.links: list[Link] = []
+        self.start()
 
-    def boot(self, reactor: SimReactor) -> None:
-        reactor.listen(self.name, self.accept)
+    def boot(self, reactor: Reactor) -> None:
+        reactor.listen(self.endpoint, self.accept)
 
-    def accept(self, link: SimLink) -> Peer:
-        self.link = link
+    def accept(self, link: Link) -> Peer:
+        self.links.append(link)
         return self
 
-    def dial(self, name: str) -> SimLink:
-        assert self.reactor is not None
-        return self.reactor.connect(name, 1, self, on_open=lambda link: self.seen.append("open"))
+    def dial(self, other: Peer) -> None:
+        self.handle(lambda: self.links.append(self.reactor.connect(other.endpoint, ROLE_HEAD, self)))
 
-    def say(self, link: SimLink, data: bytes) -> None:
-        self.handle(lambda: link.send(None, data))
+    def say(self, data: bytes, link: int = 0) -> None:
+        self.handle(lambda: self.links[link].send(RaftPacket(), data))
 
-    def on_message(self, link: SimLink, message: Any, payload: bytes) -> None:
-        self.seen.append(payload)
+    def on_message(self, link: Link, message: Any, payload: bytes) -> None:
+        self.seen.append(bytes(payload))
 
-    def on_closed(self, link: SimLink, reason: str) -> None:
+    def on_closed(self, link: Link, reason: str) -> None:
         self.seen.append(reason)
 
 
-def pair(latency_ms: tuple[float, float] = (1.0, 9.0)) -> tuple[Simulation, Peer, Peer, SimLink]:
-    sim = Simulation(5)
-    network = Network(sim, latency_ms)
-    a = Peer(sim, network, "a")
-    b = Peer(sim, network, "b")
-    link = a.dial("b")
-    sim.run(sim.now_ms + 200)
-    assert a.seen == ["open"]
-    a.seen.clear()
-    return sim, a, b, link
+Pair = tuple[Kernel, Peer, Peer]
+RESET = "read failed: [Errno 104] Connection reset by peer"
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    with Kernel(5) as sim:
+        sim.network.latency_ms = (1.0, 9.0)
+        a = Peer(sim, "a")
+        b = Peer(sim, "b")
+        wait(sim)
+        a.dial(b)
+        wait(sim)
+        assert a.links[0].handshake is None and b.links
+        yield sim, a, b
+        assert not sim.errors
 
 
 def wait(sim: Simulation, ms: float = 300.0) -> None:
     sim.run(sim.now_ms + ms)
 
 
-def test_messages_of_one_connection_keep_their_order_and_those_of_several_do_not() -> None:
-    sim, a, b, link = pair()
-    second = a.dial("b")
+def test_messages_of_one_connection_keep_their_order_and_those_of_several_do_not(pair: Pair) -> None:
+    sim, a, b = pair
+    a.dial(b)
     wait(sim)
     sent = [b"%d" % number for number in range(50)]
     for number, data in enumerate(sent):
-        a.say(link if number % 2 else second, data)
+        a.say(data, number % 2)
+        wait(sim, 0.5)
     wait(sim)
     assert sorted(b.seen, key=int) == sent != b.seen
     odd = [data for data in b.seen if int(data) % 2]
     assert odd == sorted(odd, key=int)
 
 
-def test_messages_held_by_a_cut_arrive_late_and_in_order_or_the_connection_breaks() -> None:
-    for broken in (False, True):
-        sim, a, b, link = pair()
-        a.network.cut([("a", "b")])
-        for data in (b"1", b"2"):
-            a.say(link, data)
-        b.say(b.link, b"back")
-        wait(sim)
-        assert (a.seen, b.seen) == ([b"back"], [])
-        a.network.heal([("a", "b")], broken)
-        a.say(link, b"3")
-        wait(sim)
-        assert b.seen == ([b"1", b"2", b"3"] if not broken else ["connection reset"])
-        assert a.seen[1:] == (["connection reset"] if broken else [])
+@pytest.mark.parametrize("broken", [False, True])
+def test_messages_held_by_a_cut_arrive_late_and_in_order_or_the_connection_breaks(pair: Pair, broken: bool) -> None:
+    sim, a, b = pair
+    sim.network.cut([(a, b)])
+    for data in (b"1", b"2"):
+        a.say(data)
+    b.say(b"back")
+    wait(sim)
+    assert (a.seen, b.seen) == ([b"back"], [])
+    sim.network.heal([(a, b)], broken)
+    wait(sim, 10)
+    a.say(b"3")
+    wait(sim, 400)
+    assert b.seen == ([b"1", b"2", b"3"] if not broken else [RESET])
+    assert a.seen[1:] == ([RESET] if broken else [])
 
 
 @pytest.mark.parametrize("cut_ms", [30, 300])
-def test_a_cut_keeps_the_order_of_messages_that_are_under_way(cut_ms: float) -> None:
-    sim, a, b, link = pair()
-    a.network.slow["a", "b"] = [100.0]
-    a.say(link, b"1")
+def test_a_cut_keeps_the_order_of_messages_that_are_under_way(pair: Pair, cut_ms: float) -> None:
+    sim, a, b = pair
+    sim.network.slow[a, b] = [100.0]
+    a.say(b"1")
     wait(sim, 90)
-    a.say(link, b"2")
-    a.network.cut([("a", "b")])
-    a.say(link, b"3")
+    a.say(b"2")
+    wait(sim, 1)
+    sim.network.cut([(a, b)])
+    a.say(b"3")
     wait(sim, cut_ms)
-    a.network.heal([("a", "b")], False)
-    wait(sim)
+    sim.network.heal([(a, b)])
+    wait(sim, 400)
     assert b.seen == [b"1", b"2", b"3"]
 
 
-def test_a_killed_process_is_noticed_at_once_and_a_lost_machine_when_it_is_back() -> None:
-    sim, a, b, _ = pair()
+def test_a_killed_process_is_noticed_at_once(pair: Pair) -> None:
+    sim, a, b = pair
     b.crash()
     wait(sim, 50)
-    assert a.seen == ["the peer closed the connection"]
-    a.dial("b")
+    assert a.seen == ["closed by the peer"]
+    a.dial(b)
     wait(sim, 50)
     assert a.seen[1:] == ["cannot connect: Connection refused"]
-    sim, a, b, _ = pair()
+
+
+def test_a_lost_machine_is_noticed_when_it_is_back(pair: Pair) -> None:
+    sim, a, b = pair
     b.crash(power=True)
     wait(sim)
     assert a.seen == []
-    b.start(Config())
-    wait(sim)
-    assert a.seen == ["connection reset"]
+    b.start()
+    wait(sim, 1_400)  # A keepalive is sent each second.
+    assert a.seen == [RESET]
 
 
-def test_a_frozen_process_receives_everything_later() -> None:
-    sim, a, b, link = pair()
+def test_a_frozen_process_receives_everything_later(pair: Pair) -> None:
+    sim, a, b = pair
     b.freeze()
-    a.say(link, b"1")
-    a.say(link, b"2")
+    a.say(b"1")
+    a.say(b"2")
     wait(sim)
     assert b.seen == []
     b.thaw()
+    wait(sim, 3)
     assert b.seen == [b"1", b"2"]
 
 
-def test_a_process_that_dies_in_a_batch_has_sent_nothing_of_it() -> None:
-    sim, a, b, link = pair()
+def test_a_process_that_dies_in_a_batch_has_sent_nothing_of_it(pair: Pair) -> None:
+    sim, a, b = pair
 
     def die() -> None:
-        link.send(None, b"never")
         raise CrashError
 
+    a.say(b"never")
     a.handle(die)
     wait(sim)
-    assert b.seen == [] and a.power_lost
+    assert b.seen == [] and not a.powered
 
 
-def test_the_disk_delays_its_process_and_its_messages() -> None:
-    sim, a, b, link = pair((1.0, 1.0))
-
-    def slow() -> None:
-        a.spend(40.0)
-        link.send(None, b"after")
-
-    a.handle(slow)
-    b.say(b.link, b"meanwhile")
+def test_the_disk_delays_its_process_and_its_messages(pair: Pair) -> None:
+    sim, a, b = pair
+    a.disk.throttles_ms = [40.0]
+    a.say(b"after")
+    a.handle(lambda: a.open_files().sync_directory(PATH.parent))
+    b.say(b"meanwhile")
     wait(sim, 30)
     assert (a.seen, b.seen) == ([], [])
     wait(sim, 30)
     assert (a.seen, b.seen) == ([b"meanwhile"], [b"after"])
 
 
-def test_clocks_jump_and_drift() -> None:
-    sim, a, _, _ = pair()
-    start_ms = a.clock_ms()
-    a.set_clock(jump_ms=500.0)
-    a.set_clock(rate=2.0)
-    wait(sim, 100)
-    assert a.clock_ms() == pytest.approx(start_ms + 700.0)
+def test_clocks_jump_and_drift(pair: Pair) -> None:
+    sim, a, _ = pair
+    start_ms = sim.now_ms
+    a.jump_clock(500.0)
+    a.set_clock_rate(2.0)
+    a.handle(lambda: a.reactor.call_later(200.0, lambda: a.seen.append((sim.now_ms, a.reactor.now_ms()))))
+    wait(sim)
+    assert a.seen == [pytest.approx((start_ms + 100.0, start_ms + 700.0), abs=5.0)]
+
+
+def test_a_clock_does_not_go_back_while_a_timer_waits_for_the_disk(pair: Pair) -> None:
+    sim, a, _ = pair
+    a.disk.throttles_ms = [40.0]
+
+    def sync() -> None:
+        began_ms = a.reactor.now_ms()
+        a.open_files().sync_directory(PATH.parent)
+        a.seen.append(a.reactor.now_ms() > began_ms)
+
+    a.handle(lambda: a.reactor.call_later(0.0, sync))
+    wait(sim, 20)
+    a.jump_clock(-500.0)
+    wait(sim)
+    assert a.seen == [True] and a.clock_offset_ms == -500.0
+
+
+def test_a_kernel_gives_the_interpreter_back_with_no_thread_left() -> None:
+    real = dict(vars(system))
+    with Kernel(0) as sim:
+        peer = Peer(sim, "peer")
+        wait(sim)
+        assert peer.booted and system.Socket is not real["Socket"]
+    assert vars(system) == real and peer.process.main_thread.greenlet.dead
+    with pytest.raises(AssertionError, match="real sockets"):
+        wait(sim)
 
 
 # --- runs -------------------------------------------------------------------------------------------------------------
@@ -338,17 +380,19 @@ def test_seeds_pass(heads: int, seeds: int) -> None:
 
 def test_a_restarted_node_ignores_messages_for_its_previous_incarnation() -> None:
     world = World(0, Options(faults=(), seconds=0.5))
-    assert world.run() == "" and not world.problems
-    node = world.nodes[1]
-    node.crash()
-    node.run()
-    fenced = NodeFenced("it was declared dead")
-    node._on_message(fenced, b"")
-    assert not world.histories.problems
-    world._run(1000.0, lambda: node.registered)
-    assert node.registered
-    node._on_message(fenced, b"")
-    assert world.histories.problems
+    with world.sim:
+        assert world._play() == "" and not world.problems
+        node = world.nodes[1]
+        node.crash()
+        node.start()
+        assert world.sim.run(world.sim.now_ms + 100.0, lambda: node.booted)
+        fenced = NodeFenced("it was declared dead")
+        node._on_message(fenced, b"")
+        assert not world.histories.problems
+        world._run(1000.0, lambda: node.registered)
+        assert node.registered
+        node._on_message(fenced, b"")
+        assert world.histories.problems
 
 
 def test_failures_are_classed(monkeypatch: pytest.MonkeyPatch) -> None:

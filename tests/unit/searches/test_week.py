@@ -37,14 +37,15 @@ def test_nothing_grows() -> None:
 def test_the_memory_of_a_head_ends_with_it() -> None:
     """Or the simulator's own process would grow with each restart."""
     run = Week(SHORT)
-    assert not run._begin()
-    run.sim.run(run.sim.now_ms + 5_000, lambda: False)
-    hosts = [weakref.ref(head.host) for head in run.heads]
-    for head in run.heads:
-        head.crash()
-    run.sim.run(run.sim.now_ms + 100, lambda: False)
-    gc.collect()
-    assert [host() for host in hosts] == [None] * 3
+    with run.sim:
+        assert not run._begin()
+        run.sim.run(run.sim.now_ms + 5_000, lambda: False)
+        hosts = [weakref.ref(head.host) for head in run.heads]
+        for head in run.heads:
+            head.crash()
+        run.sim.run(run.sim.now_ms + 100, lambda: False)
+        gc.collect()
+        assert [host() for host in hosts] == [None] * 3
 
 
 def ended_records_stay(patch: pytest.MonkeyPatch) -> None:
