@@ -18,14 +18,14 @@ from ftray.features.durable.actor.keyed_calls import KeyedCalls
 from ftray.features.durable.actor.large_results import LargeResults
 from ftray.features.durable.actor.outbox import Outbox
 from ftray.features.durable.actor.outcomes import Call
-from ftray.features.durable.actor.references import LogReferences
+from ftray.features.durable.actor.references import LogReferences, Refs
 from ftray.features.durable.actor.replicated_state import STATE_BYTES_MAX
 from ftray.features.durable.actor.resends import unavailable
-from ftray.features.durable.actor.row_references import RowReferences
 from ftray.features.durable.actor.runner import CallRunner
 from ftray.features.durable.log.call_table import CallTable
 from ftray.features.durable.log.records import size_of_call
 from ftray.features.durable.pickling.actor_state import StateCodec
+from ftray.features.durable.pickling.entry_rows import RowChanges
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import TaskReceiver
 
@@ -34,6 +34,29 @@ log = logging.getLogger("ftray.durable")
 CONTENT_BYTES_MAX = STATE_BYTES_MAX - (6 << 20)
 """The limit on the state and the stored replies. The rest is for the records' own fields."""
 ROOM_POLL_S = 0.01
+
+
+class _RowReferences:
+    """Counts the references in the rows of a state's `DurableDict`s (`pickling/entry_rows.py`).
+
+    After a restart they count as the state's own, until it is first saved.
+    """
+
+    def __init__(self, references: LogReferences) -> None:
+        self._references = references
+        self._by_row: dict[bytes, Refs] = {}
+
+    def count(self, changes: RowChanges) -> None:
+        """Counts the references in the rows that are about to be staged."""
+        for refs in changes.refs.values():
+            self._references.add(refs)
+
+    def on_staged(self, changes: RowChanges) -> Refs:
+        """Returns the references to release after the next commit. Under the lock."""
+        replaced = (*changes.rows, *changes.refs) if self._by_row else ()
+        unused = [ref for row_id in replaced for ref in self._by_row.pop(row_id, ())]
+        self._by_row.update(changes.refs)
+        return self._references.remove(unused)
 
 
 class Stager:
@@ -62,7 +85,7 @@ class Stager:
         self._commits = commits
         self._callers = callers
         self._references = references
-        self._row_references = RowReferences(references)
+        self._row_references = _RowReferences(references)
         self._outbox = outbox
         self._large = large
         self._keyed = keyed
