@@ -188,6 +188,9 @@ class _Reactor:
     def adopt(self, sock: socket.socket, role: int, accept: Any) -> None:
         self.adopted.append((sock, role))
 
+    def authenticate(self, sock: socket.socket, accept: Any, begins_with_tls: bool) -> None:
+        self.adopt(sock, 0, accept)
+
     def unwatch(self, fd: int) -> None:
         self.watched = False
 
@@ -208,6 +211,7 @@ def handover(data: bytes) -> None:
         theirs.close()
         while reactor.watched:
             arrivals._on_readable(ours)
+        ours.close()  # as the real `unwatch` does
         for sock, _ in reactor.adopted:
             sock.close()
         assert len(os.listdir("/proc/self/fd")) == before - 2, "a descriptor was lost"
@@ -217,7 +221,7 @@ def handover(data: bytes) -> None:
 
 
 def handover_seeds() -> list[bytes]:
-    return [b"\1\3", b"\1\3\1\4\1\3", b"\0\3\1\4", b"\3\3", b"\5\3\16\2"]
+    return [b"\1\3", b"\1\3\1\4\1\3", b"\0\3\1\4", b"\3\3", b"\1\0", b"\5\3\16\2"]
 
 
 # --- objects of other nodes -------------------------------------------------------------------------------------------
@@ -234,7 +238,7 @@ class _Arena:
 
 
 class _Stream:
-    """What another node sends, as `raylet/objects/socket_stream.py` would send_all it."""
+    """What another node sends, as `raylet/objects/socket_stream.py` would deliver it."""
 
     def __init__(self, data: bytes) -> None:
         self.sock = self
@@ -242,17 +246,20 @@ class _Stream:
         self._data = data
         self._at = 0
 
-    async def receive_into(self, view: memoryview) -> None:
+    async def receive_into(self, view: memoryview, following_bytes: int = 0) -> None:
         part = self._data[self._at : self._at + view.nbytes]
         if len(part) < view.nbytes:
             raise OSError("the connection was closed")
         view[:] = part
         self._at += len(part)
 
-    async def receive_exactly(self, count: int) -> bytes:
+    async def receive_exactly(self, count: int, following_bytes: int = 0) -> bytes:
         data = bytearray(count)
         await self.receive_into(memoryview(data))
         return bytes(data)
+
+    def checksum(self, data: bytes | memoryview) -> int:
+        return xxh3_64_intdigest(data)
 
     async def send_all(self, data: bytes) -> None:
         pass
