@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from support.models.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.features.succession.logic import owners, phases, rebuilding, replication, roll_calls, takeover
+from ftray.features.succession.logic import borrower_polls, owners, phases, rebuilding, replication, takeover
 from ftray.features.succession.logic.node import NodeSuccession
 
 seeds = st.integers(0, 2**32)
@@ -64,7 +64,7 @@ def test_owners_survive_faults_that_follow_them_from_node_to_node(seed):
 
 @given(seeds, st.lists(st.booleans(), min_size=8, max_size=8))
 @settings(max_examples=settings().max_examples // 5)
-def test_a_roll_call_ends_while_other_nodes_keep_dying_and_other_owners_keep_crashing(seed, node_dies):
+def test_a_borrower_poll_ends_while_other_nodes_keep_dying_and_other_owners_keep_crashing(seed, node_dies):
     """Each fault is over sooner than a message gets from one of the two slow nodes to the other."""
     world = World(3, seed)
     caller, slow, third = world.members()
@@ -119,14 +119,14 @@ def search(runs, until=lambda: False):
 
 @pytest.mark.slow
 def test_the_search_reaches_all_but_the_rare_transitions(monkeypatch):
-    tables = [x.TRANSITIONS for x in (phases, rebuilding, replication, roll_calls, takeover)]
+    tables = [x.TRANSITIONS for x in (phases, rebuilding, replication, borrower_polls, takeover)]
     left = {(before, after) for table in tables for before, row in table.items() for after in row} - RARE
 
     def step(table, before, after):
         left.discard((before, after))
         return phases.step(table, before, after)
 
-    for module in (owners, rebuilding, replication, roll_calls, takeover):
+    for module in (owners, rebuilding, replication, borrower_polls, takeover):
         monkeypatch.setattr(module, "step", step)
     search(400, until=lambda: not left)
     assert not left
@@ -155,9 +155,14 @@ MISTAKES = {
     "a live replica is not waited for": (takeover.Takeovers, "_on_replica", claim_at_once, "reports .* dead|two succ"),
     "any host will do": (owners.Owners, "_host_for", another_host, "two|dead|still waits"),
     "answers precede naming": (replication.Replication, "_answer", answer_before_naming, "is answered before"),
-    "successors are not asked": (roll_calls.LocalRollCalls, "on_successor_ready", nothing, "has missed"),
-    "a dead node is waited for": (roll_calls.RollCalls, "on_node_death", nothing, "still waits|delays the readers"),
-    "no progress is reported": (roll_calls.LocalRollCalls, "_report", nothing, "another job delays"),
+    "successors are not asked": (borrower_polls.LocalBorrowerPolls, "on_successor_ready", nothing, "has missed"),
+    "a dead node is waited for": (
+        borrower_polls.BorrowerPolls,
+        "on_node_death",
+        nothing,
+        "still waits|delays the readers",
+    ),
+    "no progress is reported": (borrower_polls.LocalBorrowerPolls, "_report", nothing, "another job delays"),
     "requests are not repeated": (owners.Owners, "on_connected", nothing, "still waits|come to rest"),
     "fencing is ignored": (NodeSuccession, "on_fenced", nothing, "two successors|is answered before"),
 }

@@ -1,4 +1,4 @@
-"""Measures what the records of escaped objects cost, against the setting `owner_fate_sharing` in the same run.
+"""Measures what the records of shared objects cost, against the setting `owner_fate_sharing` in the same run.
 
 Role: as `measures.py`, for ftray only. Each sample starts one session with each setting.
 """

@@ -94,7 +94,7 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     calls: int = 20
     """The approximate number of remote calls in a program."""
     durable: bool = False
-    """Programs use `copies`, `timeout_s`, durable actors and queues, and more references escape from their owners."""
+    """Programs use `copies`, `timeout_s`, durable actors and queues, and owners share more references."""
     checkpoints: bool = False
     """The driver has a `checkpoint_dir`."""
 

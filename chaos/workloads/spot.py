@@ -1,4 +1,4 @@
-"""Iterative tasks, a durable actor, escaped references, copied objects and saved progress. No fault excuses a loss.
+"""Iterative tasks, a durable actor, shared references, copied objects and saved progress. No fault excuses a loss.
 
 Role: an ordinary program on ftray. Objects are read only at the end of a round, so that the driver has no copy.
 """
@@ -34,7 +34,7 @@ def iterate(trace: str, name: str, *inputs: bytes) -> bytes:
 @ftray.remote(max_retries=-1, num_cpus=0.5)
 def put_values(name: str) -> list[Any]:
     """Puts objects from a task, so that its worker owns them and they have no lineage."""
-    return [ftray.put(value(f"{name}/escaped")), ftray.put(value(f"{name}/copied"), copies=2)]
+    return [ftray.put(value(f"{name}/shared")), ftray.put(value(f"{name}/copied"), copies=2)]
 
 
 @ftray.remote(max_retries=-1, num_cpus=0.25)
@@ -70,7 +70,7 @@ class Spot:
         trace = self._context.trace
         name = f"spot/{self._context.driver}/{number}"
         counter = Counter.remote()  # type: ignore[attr-defined]
-        escaped, copied = ftray.get(put_values.remote(name))
+        shared, copied = ftray.get(put_values.remote(name))
         counted = count_up.remote(trace, f"{name}/progress", self._context.file_of(name))
         results: list[Any] = []
         expected: list[bytes] = []
@@ -86,7 +86,7 @@ class Spot:
             raise WrongResultError(f"a task of {name} loaded the progress {loaded}, after {least} had been saved")
         for what, refs, right in (
             ("the last results", results, expected),
-            ("the escaped reference", [escaped], [value(f"{name}/escaped")]),
+            ("the shared reference", [shared], [value(f"{name}/shared")]),
             ("the object with two copies", [copied], [value(f"{name}/copied")]),
         ):
             if ftray.get(refs) != right:

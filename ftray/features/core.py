@@ -15,11 +15,11 @@ from ftray.base.pickled_names import stable_name
 from ftray.base.wire.messages import PeerHello
 from ftray.exceptions import LocalRayletDiedError
 from ftray.features.durable.caller.calls_to_parked import CallsToParked
-from ftray.features.durable.caller.keeping import Keepers
+from ftray.features.durable.caller.keeping import DurableBorrowers
 from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.progress.service import ProgressKeeper, ProgressTurns
-from ftray.features.succession.worker.escapes import Escapes
-from ftray.features.succession.worker.roll_call import Callers, RollCallAnswers
+from ftray.features.succession.worker.borrower_poll import BorrowerPollAnswers, Callers
+from ftray.features.succession.worker.shared_references import SharedReferences
 from ftray.owner.shell.objects.repeats import RepeatedArguments
 from ftray.owner.shell.owner import Owner, Parts
 from ftray.owner.shell.rpc.function_table import is_internal_code
@@ -71,13 +71,19 @@ class Core(Owner):
         self.progress_keeper = ProgressKeeper(runtime, peers, self.objects, self.callbacks)
         self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper, self._checkpoint_of)
         self.receipts = Receipts(runtime, self.actors)
-        self.keepers = Keepers(runtime, gcs, peers, self._on_review)
-        self.escapes = Escapes(self, self.keepers, self.receipts)
-        RollCallAnswers(
-            runtime, self.raylet, self.liveness, peers, self.channels_to, lambda: self.callers, self.escapes.received
+        self.durable_borrowers = DurableBorrowers(runtime, gcs, peers, self._on_review)
+        self.shared_references = SharedReferences(self, self.durable_borrowers, self.receipts)
+        BorrowerPollAnswers(
+            runtime,
+            self.raylet,
+            self.liveness,
+            peers,
+            self.channels_to,
+            lambda: self.callers,
+            self.shared_references.received,
         )
         parked = CallsToParked(runtime, tasks)
-        for feature in (self.progress_keeper, self.progress_turns, self.receipts, parked, self.escapes):
+        for feature in (self.progress_keeper, self.progress_turns, self.receipts, parked, self.shared_references):
             runtime.features.attach(feature)
 
     @property
@@ -100,7 +106,7 @@ class Core(Owner):
     def ownership_transfer(self) -> OwnershipTransfer:
         from ftray.features.succession.worker.ownership_transfer import OwnershipTransfer  # few processes need it
 
-        return OwnershipTransfer(self, self.escapes, self.keepers)
+        return OwnershipTransfer(self, self.shared_references, self.durable_borrowers)
 
     def ask_node(self, what: str, arguments: dict[str, Any]) -> Any:
         """Answers a CLI query in a session that has no node."""

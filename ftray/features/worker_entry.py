@@ -73,7 +73,7 @@ def _start_tracing(core: Core, execution: Execution) -> None:
 def _start_durable(core: Core, execution: Execution, spec: ActorCreation, load: LoadArguments) -> ActorMode:
     from ftray.features.durable.actor.startup import start_durable
 
-    kept = KeptReferences(core.runtime, core.peers, core.keepers, execution.state.actor_id)
+    kept = KeptReferences(core.runtime, core.peers, core.durable_borrowers, execution.state.actor_id)
     return start_durable(core, execution, core.receipts, kept, spec, load)
 
 

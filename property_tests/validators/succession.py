@@ -12,9 +12,9 @@ def check_succession(node: NodeSuccession) -> None:
     """Raises AssertionError if a state is inconsistent. No effect may be queued."""
     _check_replication(node.records)
     _check_owners(node.owners)
-    for call in node.roll_calls.calls.values():
-        assert call.nodes or node.undecided, "nothing will end this roll call"
-        assert call.job_nodes <= call.nodes.keys()
+    for poll in node.borrower_polls.polls.values():
+        assert poll.nodes or node.undecided, "nothing will end this borrower poll"
+        assert poll.job_nodes <= poll.nodes.keys()
 
 
 def _check_replication(records: Replication) -> None:

@@ -51,4 +51,4 @@ def complete_adoption(core: Core, register: RegisterActor) -> None:
         else:
             registered.give(None)
     core.gcs.wait(registered, "the creation of an actor")
-    core.escapes.wait([handle_id])
+    core.shared_references.wait([handle_id])

@@ -102,7 +102,7 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], name: str, l
     for ref in payload.refs:
         ids[ref._id] = None
     if not core.runtime.is_driver:
-        core.escapes.before_call(payload.refs, deps)
+        core.shared_references.before_call(payload.refs, deps)
     return data, tuple(deps), tuple(ids), kept
 
 
@@ -130,7 +130,7 @@ def _bundle(core: Core, captured: list[ObjectRef[Any]]) -> tuple[bytes, ...]:
     runtime = core.runtime
     with runtime.lock:
         owned = [x for x in captured if (entry := runtime.entries.get(x._id)) is not None and entry.owner is None]
-        owned = [x for x in owned if not core.escapes.is_handle(x._id)]
+        owned = [x for x in owned if not core.shared_references.is_handle(x._id)]
     if not owned:
         return ()
     contents = replace(serialize(None), refs=owned)

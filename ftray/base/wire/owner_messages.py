@@ -59,22 +59,22 @@ class KeepRecords(Message, tag=203):
     """The replica also reads from the GCS, and answers a second time if that succeeds."""
 
 
-class RollCall(Message, tag=204):
+class BorrowerPoll(Message, tag=204):
     """From the node of successors to all nodes, and from those to their processes: register again with these owners.
-    Answered by `RollCallAnswer` when that is done."""
+    Answered by `BorrowerPollAnswer` when that is done."""
 
     number: int
     owners: dict[bytes, tuple[str, Count]]
     """The endpoint and generation of each successor."""
 
 
-class RollCallAnswer(Message, tag=205):
+class BorrowerPollAnswer(Message, tag=205):
     number: int
-    heirs: tuple[bytes, ...] = ()
+    new_hosts: tuple[bytes, ...] = ()
     """From a draining node: the nodes that have taken its owners over from dead hosts. They must be asked again."""
 
 
-class RollCallProgress(Message, tag=209):
+class BorrowerPollProgress(Message, tag=209):
     """From a node whose answer is late: it still waits for processes of these jobs only."""
 
     number: int
@@ -82,7 +82,7 @@ class RollCallProgress(Message, tag=209):
 
 
 class BorrowersKnown(Message, tag=206):
-    """To a successor: every live process has answered the roll call."""
+    """To a successor: every live process has answered the borrower poll."""
 
     only_in_job: bool = False
     """Only those of the owner's job have. Another such message follows."""
@@ -112,10 +112,10 @@ OwnerMessage = (
     | RecordsHeld
     | CopyRecords
     | KeepRecords
-    | RollCall
-    | RollCallAnswer
+    | BorrowerPoll
+    | BorrowerPollAnswer
     | BorrowersKnown
-    | RollCallProgress
+    | BorrowerPollProgress
     | LenderReport
     | OwnersDecided
 )

@@ -70,7 +70,7 @@ _INFOS = (
     ),
     WorkloadInfo(
         "spot",
-        "iterative tasks, a durable actor, escaped references, copied objects and saved progress",
+        "iterative tasks, a durable actor, shared references, copied objects and saved progress",
         actors=True,
         kinds=("kill", "preempt", "drain", "restart"),
     ),

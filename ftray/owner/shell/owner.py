@@ -270,7 +270,7 @@ class Owner:
 
     def _review_lineage(self, effect: references.ReviewLineage) -> None:
         if to_copy := self.reconstruction.references.review(effect.object_id):
-            self.objects.copies.add_spares(to_copy, lambda: None)
+            self.objects.copies.add_second_copies(to_copy, lambda: None)
 
     # --- events in ----------------------------------------------------------------------------------------------------
 

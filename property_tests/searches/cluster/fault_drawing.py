@@ -107,7 +107,7 @@ def draw_faults(rng: Random, program: Program, weights: Weights) -> tuple[Fault,
 
 
 def add_aimed_crash(rng: Random, program: Program, faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
-    """The worker or the node dies in which a reference has just escaped, or a durable actor has just run a call."""
+    """The worker or the node dies in which a reference has just been shared, or a durable actor has just run a call."""
     durable = {step.defines[0] for step in program.steps if isinstance(step, Actor) and step.durable}
     calls = [step for step in program.steps if isinstance(step, Call)]
     steps = [x.id for x in calls if x.actor in durable or x.kind in ("put_box", "task_box") or x.copies > 1]

@@ -36,8 +36,10 @@ def freed_too_early(cluster: ScenarioCluster, may_be_declared_dead: Callable[[Ma
     A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
     """
     cores = [(each, core) for each, core in cluster.cores() if not (core.runtime.closed or core.peers.absent)]
-    # During its roll call a successor may yet get values from borrowers, or be superseded.
-    owners = {x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.escapes.is_rebuilding()}
+    # During its borrower poll a successor may yet get values from borrowers, or be superseded.
+    owners = {
+        x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.shared_references.is_rebuilding()
+    }
     for process, core in cores:
         is_orphan = not core.runtime.is_driver and _has_lost_its_node(process)
         if (
@@ -244,11 +246,11 @@ def _kept_by(raylet: Raylet, features: NodeFeatures, left_groups: set[bytes]) ->
     succession = features.succession.logic
     owners = [x for table in (succession.records.own, *succession.replica.by_node.values()) for x in table.values()]
     if records := sum(not key.startswith(FUNCTION) for each in owners for key in each.items):  # those are a cache
-        yield f"records of escaped objects ({records})"
+        yield f"records of shared objects ({records})"
     if succession.undecided or succession.owners.pending():
         yield "owners that wait for a successor"
-    if succession.roll_calls.calls:
-        yield "roll calls that have not ended"
+    if succession.borrower_polls.polls:
+        yield "borrower polls that have not ended"
     if raylet.store.loans:
         yield f"loans of the store's space ({raylet.store.loans})"
     if objects := list(raylet.store.table.rows()):

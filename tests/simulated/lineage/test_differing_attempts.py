@@ -615,6 +615,8 @@ def test_the_late_cancellation_of_an_earlier_attempt_does_not_cancel_the_task(cl
         core.peers.link_to(lease.worker_id, lease.endpoint).send(CancelTask(task_id, False, False, 0, True))
         core.runtime.flush()
     assert get(ref) == 2
+
+
 @pytest.mark.parametrize("reader", ["owner", "task", "borrower"])
 @simulated(nodes=0)
 def test_a_reader_that_waits_for_a_slice_gets_its_replacement(cluster, reader):
@@ -627,7 +629,7 @@ def test_a_reader_that_waits_for_a_slice_gets_its_replacement(cluster, reader):
 
 
 @simulated(nodes=0)
-def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluster):
+def test_a_borrower_poll_does_not_make_the_arguments_of_a_running_reader_seen(cluster):
     def worker_id():
         return ftray.get_runtime_context().get_worker_id()
 
@@ -638,7 +640,7 @@ def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluste
     @ftray.remote(**STABLE)
     def read_slowly(pieces):
         number, _ = ftray.get(pieces[0])
-        time.sleep(10)  # The work, in virtual time, during which the roll call arrives.
+        time.sleep(10)  # The work, in virtual time, during which the borrower poll arrives.
         return number
 
     node = start(cluster)
@@ -649,9 +651,9 @@ def test_a_roll_call_does_not_make_the_arguments_of_a_running_reader_seen(cluste
     result = read_slowly.remote([first])
     wait_until(lambda: get_core().objects.uses.tasks[first.task_id().binary()].is_lent, LIMIT_S, "the piece is read")
     assert get_core().peers.tasks_at(bytes.fromhex(called))
-    roll_call = Messages().before("send", "RollCallAnswer", on=stable)
+    borrower_poll = Messages().before("send", "BorrowerPollAnswer", on=stable)
     lose(cluster, node, second)
-    roll_call.wait()
+    borrower_poll.wait()
     assert get(lent) == "for a successor"
     assert get([origin.options(**STABLE).remote(second), result]) == [1, 1]
 

@@ -103,7 +103,7 @@ def loop(path, rounds, refs=(), first=0):
 
 @pytest.mark.parametrize("labels", [SPOT, {}], ids=["spot", "unlabelled"])
 @simulated(nodes=0)
-def test_the_loss_of_all_workers_loses_no_durable_actor_escaped_reference_or_copied_object(cluster, labels):
+def test_the_loss_of_all_workers_loses_no_durable_actor_shared_reference_or_copied_object(cluster, labels):
     @ftray.remote(**THERE, max_retries=0)
     def lend():
         return [ftray.put(b"l" * SIZE), ftray.put("small")]

@@ -335,7 +335,7 @@ def test_a_trimmed_container_can_be_copied(cluster):
     core = get_core()
     (container_id,) = core.runtime.entries[kept.binary()].contains
     with core.runtime.lock:
-        core.objects.copies.add_spares([container_id], lambda: None)
+        core.objects.copies.add_second_copies([container_id], lambda: None)
         core.runtime.flush()
     wait_until(lambda: len(core.objects.copies.state_of(container_id)[1]) == 2)
 

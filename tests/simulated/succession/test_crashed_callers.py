@@ -103,7 +103,7 @@ def test_a_busy_actor_does_not_delay_the_reader_of_a_lost_object(cluster):
     get(maker.run.remote(send, sink, {}, [ftray.put("333")]))
     get(maker.put.remote("the first reply waits for its record"))
     (ref,) = get(maker.put.remote("carried"))
-    get_core().escapes.received.clear()  # as if the reply's receiver had died
+    get_core().shared_references.received.clear()  # as if the reply's receiver had died
     process.send_signal(signal.SIGKILL)
     with pytest.raises(OwnerDiedError):
         ftray.get(ref, timeout=BUSY_S / 3)

@@ -31,7 +31,7 @@ from ftray.base.wire.process_endpoints import worker_socket
 from ftray.driver import joining
 from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
 from ftray.features.core import get_core
-from ftray.features.succession.worker.escapes import EXIT_WAIT_S
+from ftray.features.succession.worker.shared_references import EXIT_WAIT_S
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -125,7 +125,7 @@ def test_nested_references_of_two_owners_on_one_dead_node(cluster):
     cluster.kill_node(node)
     assert get(items) == [0, 1, 2]
     del items
-    time.sleep(15)  # past the roll call, after which only the other successor holds the inner object
+    time.sleep(15)  # past the borrower poll, after which only the other successor holds the inner object
     assert get(get(ref)[0]) == "deep"
     del ref
     wait_until_nothing_is_left(cluster)
@@ -167,7 +167,7 @@ def test_a_reference_in_a_call_that_is_still_queued_when_its_owner_crashes(clust
 
 
 @simulated(nodes=1)
-def test_a_stopped_borrower_keeps_its_objects_and_those_that_never_escaped_are_freed(cluster):
+def test_a_stopped_borrower_keeps_its_objects_and_those_that_were_never_shared_are_freed(cluster):
     maker = Maker.remote()
     keeper = Maker.remote()
 
@@ -333,7 +333,7 @@ def test_a_stopped_driver_of_another_job_does_not_hang_the_reader_of_a_lost_put(
     get(maker.put.remote("the first reply waits for its record"))
     other.freeze()
     (ref,) = get(maker.put.remote("carried"))
-    get_core().escapes.received.clear()  # as if the reply's receiver had died
+    get_core().shared_references.received.clear()  # as if the reply's receiver had died
     process.send_signal(signal.SIGKILL)
     with pytest.raises(OwnerDiedError):
         get(same.remote(ref))
@@ -421,7 +421,7 @@ def test_a_successor_on_a_node_that_is_cut_off_gives_way_to_the_replicas(cluster
 
 
 @simulated(nodes=2)
-def test_a_successor_moves_off_a_draining_node_before_its_roll_call_has_ended(cluster):
+def test_a_successor_moves_off_a_draining_node_before_its_borrower_poll_has_ended(cluster):
     node, maker = maker_on_new_node(cluster)
     (ref,) = get(maker.put.remote("value"))
     other = Maker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(cluster.nodes[0]), False)).remote()

@@ -93,8 +93,8 @@ def test_a_successor_restarts_an_unfinished_reader(cluster):
 
 def delay_records(_):
     core = get_core()
-    send = core.escapes._send
-    core.escapes._send = lambda: core.runtime.reactor.call_later(5_000, send)
+    send = core.shared_references._send
+    core.shared_references._send = lambda: core.runtime.reactor.call_later(5_000, send)
 
 
 @simulated(nodes=1)

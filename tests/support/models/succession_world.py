@@ -25,7 +25,7 @@ import msgspec
 from ftray.base.ids import PUT_INDEX
 from ftray.base.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
 from ftray.base.wire.node_messages import ClientDied, SuccessorStarted
-from ftray.base.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
+from ftray.base.wire.owner_messages import BorrowerPoll, BorrowerPollAnswer, BorrowersKnown, RecordObjects, RecordsHeld
 from ftray.features.succession.logic import effects as e
 from ftray.features.succession.logic.node import NodeSuccession
 from ftray.features.succession.logic.owners import STARTS_MAX, Start
@@ -39,7 +39,7 @@ from ftray.features.succession.logic.record_format import (
     repair,
     restore_objects,
 )
-from ftray.features.succession.logic.records import after_takeover, life_key
+from ftray.features.succession.logic.records import after_takeover, incarnation_key
 from ftray.features.succession.logic.replication import LATE, NONE
 from ftray.features.succession.logic.takeover import KEEP_MS, Claim
 from ftray.gcs.state.commands import KvDelete, KvPut
@@ -83,7 +83,7 @@ class Identity:
     lost_home: Node | None = None
     claimant: tuple[bytes, int] | None = None
     """The node that has won a claim to take it over, with its incarnation, until it has begun to."""
-    escaped: bool = False
+    is_shared: bool = False
     has_served: bool = True
     """It has had a ready process on its home."""
     job_ended: bool = False
@@ -511,8 +511,8 @@ class Node:
             case SuccessorReady():
                 process.identity.failures = 0
                 self.handle(self.logic.on_successor_ready, worker_id, self.endpoint_for(worker_id))
-            case RollCallAnswer():
-                self.handle(self.logic.local_calls.on_process_answer, worker_id, message)
+            case BorrowerPollAnswer():
+                self.handle(self.logic.local_polls.on_process_answer, worker_id, message)
             case (transfer, payload, job_ended):
                 start = Start(payload, process.generation, False, False, job_id)
                 self.handle(self.owners.on_exit, worker_id, start, transfer, job_ended)
@@ -625,7 +625,7 @@ class World:
 
     def borrow(self, borrower, owner):
         """The reference comes from the original owner, or from a borrower, which holds it until this is done."""
-        if owner.identity.escaped and (owner.original or self.holders(owner.worker_id)):
+        if owner.identity.is_shared and (owner.original or self.holders(owner.worker_id)):
             if owner.table.borrower_added(owner.identity.object_id, borrower.worker_id):
                 borrower.identity.holds.add(owner.worker_id)
 
@@ -730,8 +730,8 @@ class World:
         assert count is not None, "the cluster does not come to rest"
 
     def is_blocked(self, process):
-        """Whether its next message is a roll call that has to wait for an owner's acknowledgement."""
-        if not isinstance(process.inbox[0], RollCall):
+        """Whether its next message is a borrower poll that has to wait for an owner's acknowledgement."""
+        if not isinstance(process.inbox[0], BorrowerPoll):
             return False
         awaited = (x for x in process.inbox[0].owners if x in process.identity.holds and not self.identities[x].may_end)
         return any((owner := self.serving(x)) is None or owner.stopped for x in awaited)
@@ -739,12 +739,12 @@ class World:
     def read_inbox(self, process):
         match process.inbox.popleft():
             case RecordsHeld():
-                process.identity.escaped = True
-            case RollCall(number, owners):
+                process.identity.is_shared = True
+            case BorrowerPoll(number, owners):
                 for worker_id in owners:
                     if worker_id in process.identity.holds and (owner := self.serving(worker_id)) is not None:
                         owner.table.borrower_added(owner.identity.object_id, process.worker_id)
-                process.outbox.append(RollCallAnswer(number))
+                process.outbox.append(BorrowerPollAnswer(number))
             case BorrowersKnown(only_in_job):
                 process.rebuilding.on_answers(only_in_job)
                 if process.rebuilding.finish(lambda: None) and process.identity.object_id not in process.table.entries:
@@ -767,7 +767,7 @@ class World:
             each.may_end |= each.home is None and not each.guards
             for other in self.nodes.values():  # a requester and its replica both die, before the replica's claim
                 if other.delegate_of(each.worker_id) == node.node_id and not other.is_listed:
-                    each.may_end |= (CLAIMS, life_key(other.node_id, other.incarnation)) not in self.kv
+                    each.may_end |= (CLAIMS, incarnation_key(other.node_id, other.incarnation)) not in self.kv
 
     def note_lost_contact(self, identity):
         """Also allowed: a draining node loses contact with the node that it has asked, and then dies."""
@@ -867,10 +867,10 @@ class World:
                 has_values = each.job_id == identity.job_id and getattr(self.serving(each.worker_id), "original", False)
                 if has_values or not message.only_in_job:
                     registered = each.worker_id in process.table.borrowers()
-                    assert registered, f"the roll call of {process} has missed {name(each.worker_id)}"
+                    assert registered, f"the borrower poll of {process} has missed {name(each.worker_id)}"
         elif isinstance(message, RecordsHeld):
             records = node.logic.records
-            key = life_key(node.node_id, node.incarnation)
+            key = incarnation_key(node.node_id, node.incarnation)
             if records.phase in (NONE, LATE) or node.is_suspect(records.replica):
                 return
             if self.is_reachable(node, records.replica):
@@ -904,7 +904,7 @@ class World:
         self.heal()
         for node in self.members():
             logic = node.logic
-            left = node.owners.pending() or logic.undecided or logic.roll_calls.calls or logic.local_calls.questions
+            left = node.owners.pending() or logic.undecided or logic.borrower_polls.polls or logic.local_polls.questions
             assert not left, f"{node} still waits for {left}"
             assert not node.draining, f"{node} cannot leave"
             if logic.records.own and node.best_host(bool):
@@ -913,7 +913,7 @@ class World:
             if (process := self.serving(worker_id)) is None:
                 assert each.may_end, f"{name(worker_id)} has no successor"
             else:
-                assert process.rebuilding.phase is REBUILT, f"the roll call of {process} has not ended"
+                assert process.rebuilding.phase is REBUILT, f"the borrower poll of {process} has not ended"
             if process is not None and not each.may_end and process.node is not each.origin:
                 endpoint = process.node.endpoint_for(worker_id)
                 unaware = [x for x in self.members() if x.owners.endpoint_of(worker_id) != endpoint]

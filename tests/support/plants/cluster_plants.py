@@ -17,8 +17,8 @@ from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.log.records import DurableLog
 from ftray.features.progress.saved import Saved
 from ftray.features.succession.logic.node import NodeSuccession
-from ftray.features.succession.logic.records import life_key
-from ftray.features.succession.worker.escapes import Escapes
+from ftray.features.succession.logic.records import incarnation_key
+from ftray.features.succession.worker.shared_references import SharedReferences
 from ftray.gcs.history.cluster_events import ClusterEvents
 from ftray.gcs.history.losses import Losses
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
@@ -231,14 +231,14 @@ def record_replica_starts_a_second_successor():
     def on_message(original, node, sender, message, payload):
         original(node, sender, message, payload)
         if type(message) is CopyRecords and message.generation:
-            held = node.replica.copy_of(life_key(sender, message.incarnation), message.worker_id)
+            held = node.replica.copy_of(incarnation_key(sender, message.incarnation), message.worker_id)
             if held and node.owners.is_latest(message.worker_id, held.moves):
                 node.owners.take_over(message.worker_id, held)
 
 
 @defect("raised OwnerDiedError", 100, "crash", durable=True, calls=10)
-def escaped_references_are_not_recorded():
-    skip(Escapes, "escape", True)
+def shared_references_are_not_recorded():
+    skip(SharedReferences, "holds_back_references", False)
 
 
 # --- spot nodes -------------------------------------------------------------------------------------------------------

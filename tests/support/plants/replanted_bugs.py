@@ -89,7 +89,7 @@ def successor_cannot_listen_on_a_stale_socket():
 def exiting_owner_frees_the_arguments_of_pending_tasks():
     @wrap(OwnershipTransfer, "_send_state")
     def send_state(original, transfer, *arguments):
-        transfer._escapes = _Except(transfer._escapes, unfinished=lambda task_id: None)
+        transfer._shared_references = _Except(transfer._shared_references, unfinished=lambda task_id: None)
         original(transfer, *arguments)
 
 

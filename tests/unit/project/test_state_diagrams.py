@@ -13,7 +13,7 @@ import pytest
 from ftray.base.preload import planner
 from ftray.features.durable.log import call_states
 from ftray.features.durable.replication import reader, writer
-from ftray.features.succession.logic import phases, rebuilding, replication, roll_calls, takeover
+from ftray.features.succession.logic import borrower_polls, phases, rebuilding, replication, takeover
 from ftray.operations.client.transport import stream
 from ftray.owner.references import objects
 from ftray.owner.tasks import states as task_states
@@ -35,7 +35,7 @@ PAGES = {
     "internals/durability.md": [call_states.TRANSITIONS, writer.TRANSITIONS, reader.TRANSITIONS],
     "internals/objects.md": [by_state(objects.TRANSITIONS)],
     "internals/preloading.md": [planner.TRANSITIONS],
-    "internals/succession.md": [x.TRANSITIONS for x in (phases, replication, takeover, roll_calls, rebuilding)],
+    "internals/succession.md": [x.TRANSITIONS for x in (phases, replication, takeover, borrower_polls, rebuilding)],
     "internals/tasks.md": [task_states.TRANSITIONS],
 }
 """The tables of each page, in its order."""

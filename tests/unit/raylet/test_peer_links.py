@@ -16,7 +16,7 @@ def peer_nodes() -> PeerNodes:
 
 
 def test_the_link_of_a_dead_node_is_closed_although_it_never_was_a_peer() -> None:
-    """Roll calls would wait for ever for a successor that it announces afterwards."""
+    """Borrower polls would wait for ever for a successor that it announces afterwards."""
     peers = peer_nodes()
     link = MagicMock()
     peers.inbound[OTHER] = link

@@ -191,7 +191,7 @@ def test_drawn_and_shrunk_scenarios_are_read_as_they_were_written() -> None:
         ('"kind":"partial_writes"', '"kind":"quake"', "faults[0].kind"),
         ('"kind":"partial_writes"', '"kind":"erase_journal"', "the simulator has no fault 'erase_journal'"),
         ('"duration_ms":50.0', '"duration":50', "there is no 'duration'; did you mean 'duration_ms'?"),
-        ('"duration_ms":50.0', '"after":"send","message":"RolCall"', "did you mean 'RollCall'"),
+        ('"duration_ms":50.0', '"after":"send","message":"BorowerPoll"', "did you mean 'BorrowerPoll'"),
         ('"duration_ms":50.0', '"count":2', "this needs 'send' or 'receive' as 'after'"),
         ('"duration_ms":50.0', '"permanent":true', "only these kinds can be permanent: kill_node"),
         ('"kind":"partial_writes"', '"kind":"memory_full"', "needs 'memory_monitor_period_ms'"),

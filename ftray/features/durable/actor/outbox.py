@@ -22,14 +22,14 @@ from ftray.exceptions import SerializationError
 from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.actor.earlier_results import EarlierResults
 from ftray.features.durable.actor.early_arguments import EarlyArguments
-from ftray.features.durable.actor.escaped_results import EscapedResults
 from ftray.features.durable.actor.matching import CallMatcher
 from ftray.features.durable.actor.origins import Origins
 from ftray.features.durable.actor.outcomes import Call
 from ftray.features.durable.actor.references import LogReferences
+from ftray.features.durable.actor.shared_results import SharedResults
 from ftray.features.durable.actor.tracked_results import TrackedResults
 from ftray.features.durable.actor.used_results import UsedResults
-from ftray.features.durable.caller.keeping import KeptReferences, keeper_of
+from ftray.features.durable.caller.keeping import KeptReferences, borrower_id_of
 from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.durable.caller.recorder import ActorOptions
 from ftray.features.durable.log.call_states import SKIPPED
@@ -137,7 +137,7 @@ class Outbox(Feature):
         self._used = UsedResults(
             runtime, objects, self._log, commits, kept, self._origins, self._tracked, self.logic.unfinished
         )
-        self.escaped = EscapedResults(runtime, objects, self._log, commits, references, self._tracked, self.logic)
+        self.shared = SharedResults(runtime, objects, self._log, commits, references, self._tracked, self.logic)
         self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._tracked)
         self.earlier_results.load()
         self.confirmed = False
@@ -162,7 +162,7 @@ class Outbox(Feature):
         return True
 
     def outlives_exit(self, borrower: bytes, object_id: bytes) -> bool:
-        return borrower == keeper_of(self.actor_id) and task_id_of(object_id) in self.logic.unfinished
+        return borrower == borrower_id_of(self.actor_id) and task_id_of(object_id) in self.logic.unfinished
 
     def forecast(self, keys: Iterable[bytes]) -> list[Forecast]:
         return self.logic.forecast(keys, lambda item: item.task.state is not ENDED)
@@ -238,13 +238,13 @@ class Outbox(Feature):
         if self.logic.end(task_id) is not None:
             self._acknowledge([(call.actor_id, call.key)])
             call.item.refs = []
-            if self.escaped.results:
-                self.escaped.forget((task_id,))
+            if self.shared.results:
+                self.shared.forget((task_id,))
         elif self.logic.ended:
             self.review_soon()
 
-    def on_escaped(self, task_id: bytes) -> None:
-        self.escaped.on_escaped(task_id)
+    def on_shared(self, task_id: bytes) -> None:
+        self.shared.on_shared(task_id)
 
     def before_cancel(self, task: TaskRecord) -> None:
         """Marks a call as cancelled in the log, because it may end only after the commit of the method that has
@@ -431,8 +431,8 @@ class Outbox(Feature):
             self._matcher.reproduced.clear()
         if plan is None:
             return
-        if self.escaped.results:
-            self.escaped.forget(call.task_id for call in plan.finished)
+        if self.shared.results:
+            self.shared.forget(call.task_id for call in plan.finished)
         recorded = self._log.outgoing.items
         refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
         step = self.logic.stage(plan, _describe, self._functions.code_to_save)
@@ -453,7 +453,7 @@ class Outbox(Feature):
         self.earlier_results.load(without=self.logic.unfinished)
         with self._runtime.lock:
             self._used.roll_back()
-            self.escaped.forget(self.logic.uncommitted)
+            self.shared.forget(self.logic.uncommitted)
             self._matcher.close()
             self._origins.clear()
             for call in self.logic.roll_back():

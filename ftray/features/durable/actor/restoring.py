@@ -7,7 +7,7 @@ must never have two owners:
 
 - The result of an unfinished call, which is submitted again. The exception is a task whose result has left the actor:
   the successor of the crashed process runs it again for its borrowers, so the actor only follows it. Nor is a task
-  submitted whose results the log has recorded (`used_results.py`, `escaped_results.py`).
+  submitted whose results the log has recorded (`used_results.py`, `shared_results.py`).
 - A saved value whose owner does not answer, as after a power cycle.
 
 The log lists the former ids of both, so a state that still has one is read correctly after any number of crashes.
@@ -220,7 +220,7 @@ class Restorer:
         self._end_after(call, results)
         with self._runtime.lock:
             self._outbox.on_task_added(task, call.item.payload)
-            self._outbox.on_escaped(call.task_id)
+            self._outbox.on_shared(call.task_id)
             self._outbox.on_ended(call.task_id)  # in place of its submission
         return call
 

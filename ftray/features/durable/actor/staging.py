@@ -156,7 +156,7 @@ class Stager:
         for call in calls:
             if call.refs:
                 reply_refs += call.refs
-        if reply_refs:  # Before the plan, so that a task behind them either has ended in it or is known to escape.
+        if reply_refs:  # Before the plan, so that a task behind them either has ended in it or is known to be shared.
             commits.keep(reply_refs, wait=False)
         plan = outbox.plan() if outbox.has_changes else None
         if refs == self._state_refs:
@@ -168,8 +168,8 @@ class Stager:
             self._row_references.count(rows)
         keyed_with_refs = self._keyed.count_references() if reply_refs else []
         referenced = references.secure(outbox.logic.unfinished, outbox.review_soon) if references.due else ()
-        if outbox.escaped.results:
-            outbox.escaped.record(referenced)
+        if outbox.shared.results:
+            outbox.shared.record(referenced)
         if reply_refs or commits.registering:
             commits.wait_until_kept()
         self._receiver.flush_output()

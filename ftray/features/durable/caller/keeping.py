@@ -1,8 +1,8 @@
 """Keeps the objects that a durable actor's state refers to, also while the actor has no process.
 
-Role: shell, under the runtime's lock. The actor itself, not its worker, borrows them: a *keeper* is a borrower whose id
-is made from the actor's. An owner removes it when the actor says so, or is dead for good. `KeptReferences` is the
-actor's side and `Keepers` the owner's.
+Role: shell, under the runtime's lock. The actor itself, not its worker, borrows them: a *durable borrower* has an id
+that is made from the actor's. An owner removes it when the actor says so, or is dead for good. `KeptReferences` is the
+actor's side and `DurableBorrowers` the owner's.
 
 A crash between a request and the commit that it belongs to leaves an object kept that no record names. So an owner
 lists the kept objects to each new incarnation, which removes those that it does not use.
@@ -31,7 +31,7 @@ owner."""
 _MARK = b"K"
 
 
-def keeper_of(actor_id: bytes) -> bytes:
+def borrower_id_of(actor_id: bytes) -> bytes:
     return _MARK + actor_id
 
 
@@ -40,15 +40,15 @@ class ChangeKept(PeerQuery):
     the owner."""
 
     what = "keep"
-    keeper: bytes
+    borrower: bytes
     add: list[bytes] = []
     remove: list[bytes] = []
     review: list[bytes] = []
     """All objects that the actor keeps at an owner. Only the owner sets this, in a query to a new incarnation."""
 
 
-class Keepers:
-    """The durable actors that keep objects of this process. As a container, it tells keepers from processes.
+class DurableBorrowers:
+    """The durable actors that keep objects of this process. As a container, it tells them from processes.
 
     `on_review` takes an owner's list of what this process, a durable actor, keeps there.
     """
@@ -60,7 +60,7 @@ class Keepers:
         self._gcs = gcs
         self._peers = peers
         self._reviewed: dict[bytes, ActorRecord] = {}
-        """By keeper: the last incarnation that was sent its list."""
+        """By borrower: the last incarnation that was sent its list."""
         self._on_review = on_review
         self._watch: Watch | None = None
         self._watched: set[bytes] = set()
@@ -72,42 +72,42 @@ class Keepers:
     def _on_query(self, peer: PeerHello, query: ChangeKept, reply: Reply) -> None:
         if query.review:
             self._on_review(peer, query.review)
-        if self.change(query.keeper, query.add, query.remove, partial(reply, b"")):
+        if self.change(query.borrower, query.add, query.remove, partial(reply, b"")):
             reply(b"")
-        reviewed = self._reviewed.get(query.keeper)
+        reviewed = self._reviewed.get(query.borrower)
         if query.add and reviewed is not None and peer.worker_id != reviewed.worker_id:
             self._request_review(reviewed)  # it may come from a replaced incarnation
 
-    def change(self, keeper: bytes, add: list[bytes], remove: list[bytes], on_safe: Callable[[], None]) -> bool:
-        """Adds and removes a keeper's objects. True if the added objects would survive this process now. Else `on_safe`
-        is called when they would."""
+    def change(self, borrower: bytes, add: list[bytes], remove: list[bytes], on_safe: Callable[[], None]) -> bool:
+        """Adds and removes a borrower's objects. True if the added objects would survive this process now. Else
+        `on_safe` is called when they would."""
         table = self._runtime.table
         features = self._runtime.features
-        self.adopt(keeper, add)
+        self.adopt(borrower, add)
         for object_id in remove:
-            table.borrower_removed(object_id, keeper)
-        if keeper not in table.borrowed_by:
-            self._unwatch(keeper)
+            table.borrower_removed(object_id, borrower)
+        if borrower not in table.borrowed_by:
+            self._unwatch(borrower)
         features.on_objects_changed(add + remove)
         return not add or not features.holds_back_references(add, on_safe)
 
-    def adopt(self, keeper: bytes, object_ids: Iterable[bytes] = ()) -> None:
-        """Adds a keeper's objects, and follows its actor."""
+    def adopt(self, borrower: bytes, object_ids: Iterable[bytes] = ()) -> None:
+        """Adds a borrower's objects, and follows its actor."""
         table = self._runtime.table
         client = self._gcs.client
         for object_id in object_ids:
-            table.borrower_added(object_id, keeper)
-        if keeper in table.borrowed_by and keeper not in self._watched:
-            self._watched.add(keeper)
+            table.borrower_added(object_id, borrower)
+        if borrower in table.borrowed_by and borrower not in self._watched:
+            self._watched.add(borrower)
             if self._watch is None:
                 self._watch = client.watch((Table.ACTORS,), (), self._on_record)
-            client.add_watch_key(self._watch, keeper.removeprefix(_MARK))
+            client.add_watch_key(self._watch, borrower.removeprefix(_MARK))
 
-    def _unwatch(self, keeper: bytes) -> None:
-        if keeper in self._watched and self._watch is not None:
-            self._watched.discard(keeper)
-            self._reviewed.pop(keeper, None)
-            self._gcs.client.remove_watch_key(self._watch, keeper.removeprefix(_MARK))
+    def _unwatch(self, borrower: bytes) -> None:
+        if borrower in self._watched and self._watch is not None:
+            self._watched.discard(borrower)
+            self._reviewed.pop(borrower, None)
+            self._gcs.client.remove_watch_key(self._watch, borrower.removeprefix(_MARK))
 
     def _on_record(self, change: Change) -> None:
         if isinstance(change.record, ActorRecord):
@@ -117,22 +117,22 @@ class Keepers:
 
     def _on_read(self, actor_id: bytes, record: ActorRecord | None) -> None:
         if record is None or record.state == ActorState.DEAD:
-            keeper = keeper_of(actor_id)
-            self.change(keeper, [], sorted(self._runtime.table.borrowed_by.get(keeper, ())), _ignored)
+            borrower = borrower_id_of(actor_id)
+            self.change(borrower, [], sorted(self._runtime.table.borrowed_by.get(borrower, ())), _ignored)
             self._runtime.flush()
-        elif record.state == ActorState.ALIVE and record.incarnation and keeper_of(actor_id) in self._watched:
-            reviewed = self._reviewed.get(keeper_of(actor_id))
+        elif record.state == ActorState.ALIVE and record.incarnation and borrower_id_of(actor_id) in self._watched:
+            reviewed = self._reviewed.get(borrower_id_of(actor_id))
             if reviewed is None or reviewed.worker_id != record.worker_id:
                 self._request_review(record)
 
     def _request_review(self, record: ActorRecord) -> None:
-        keeper = keeper_of(record.actor_id)
-        self._reviewed[keeper] = record
+        borrower = borrower_id_of(record.actor_id)
+        self._reviewed[borrower] = record
         if record.worker_id == self._runtime.worker_id:
             return
-        kept = sorted(self._runtime.table.borrowed_by.get(keeper, ()))
+        kept = sorted(self._runtime.table.borrowed_by.get(borrower, ()))
         if kept and (channel := self._peers.link_to(record.worker_id, record.endpoint)) is not None:
-            self._peers.ask_in_order(channel, ChangeKept(keeper, review=kept), _ignored)
+            self._peers.ask_in_order(channel, ChangeKept(borrower, review=kept), _ignored)
             self._runtime.flush()
 
 
@@ -143,11 +143,11 @@ def _ignored(*_: Any) -> None:
 class KeptReferences:
     """Counts the uses of references in one durable actor's log, and tells their owners of the first and the last."""
 
-    def __init__(self, runtime: Runtime, peers: Peers, own: Keepers, actor_id: bytes) -> None:
+    def __init__(self, runtime: Runtime, peers: Peers, own: DurableBorrowers, actor_id: bytes) -> None:
         self._runtime = runtime
         self._peers = peers
         self._own = own
-        self._keeper = keeper_of(actor_id)
+        self._borrower = borrower_id_of(actor_id)
         self._uses: Counter[bytes] = Counter()
         self._unconfirmed: dict[object, bytes | None] = {}
         """For each unanswered request, the owner that was asked."""
@@ -169,7 +169,7 @@ class KeptReferences:
 
     def on_taken_over(self, ref: ObjectRef[Any]) -> None:
         """Keeps an object at this process, which has replaced its dead owner."""
-        self._own.change(self._keeper, [ref.binary()], [], _ignored)
+        self._own.change(self._borrower, [ref.binary()], [], _ignored)
 
     def when_confirmed(self, callback: Callable[[], None]) -> None:
         self._waiting.append(callback)
@@ -192,7 +192,7 @@ class KeptReferences:
         """Tells the owners that the actor no longer needs these objects, which may be those of an earlier log."""
         for owner, object_ids in self._by_owner([ref.binary() for ref in refs]).items():
             if owner is None:
-                self._own.change(self._keeper, [], object_ids, _ignored)
+                self._own.change(self._borrower, [], object_ids, _ignored)
             else:
                 self._send(owner, [], object_ids, _ignored)
 
@@ -200,7 +200,7 @@ class KeptReferences:
         """Answers an owner's list. A commit must first have shown that this incarnation has not been replaced."""
         unused = [x for x in object_ids if x not in self._uses]
         if unused and (channel := self._peers.link_to(owner.worker_id, owner.endpoint)) is not None:
-            self._peers.ask_in_order(channel, ChangeKept(self._keeper, remove=unused), _ignored)
+            self._peers.ask_in_order(channel, ChangeKept(self._borrower, remove=unused), _ignored)
             self._runtime.flush()
 
     def confirmed(self) -> bool:
@@ -232,7 +232,7 @@ class KeptReferences:
 
         owner = self._unconfirmed[request]
         if owner is None:
-            if self._own.change(self._keeper, object_ids, [], confirm):
+            if self._own.change(self._borrower, object_ids, [], confirm):
                 confirm()
         elif number := self._send(owner, object_ids, [], on_reply):
             self._runtime.reactor.call_later(ASK_AGAIN_MS, ask_again)
@@ -245,4 +245,4 @@ class KeptReferences:
         channel = self._peers.link_to(owner, self._runtime.entries[ids[0]].owner_endpoint) if ids else None
         if channel is None:
             return 0
-        return self._peers.ask_in_order(channel, ChangeKept(self._keeper, add, remove), on_reply)
+        return self._peers.ask_in_order(channel, ChangeKept(self._borrower, add, remove), on_reply)

@@ -33,7 +33,7 @@ class CallRecorder(Protocol):
         """Returns the reference or references that a repeated method gets without submitting this task, or None. Not
         under the lock."""
 
-    def on_escaped(self, task_id: bytes) -> None:
+    def on_shared(self, task_id: bytes) -> None:
         """A pending result of this task has been recorded for a successor, which would finish the task."""
 
     def before_creating(self, actor_id: bytes, name: str) -> None:

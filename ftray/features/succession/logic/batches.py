@@ -1,16 +1,17 @@
-"""Decides when an owner sends the changes of its records, and when an escape that waits for them may go on.
+"""Decides when an owner sends the changes of its records, and when a reference that waits for them may be shared.
 
-Role: pure. After each event the shell (`succession/worker/escapes.py`) sends `outgoing`, copies `uncopied`, and calls
-what is `released`.
+Role: pure. After each event the shell (`succession/worker/shared_references.py`) sends `outgoing`, copies `uncopied`,
+and calls what is `released`.
 
 Rules
 - On a single node a record is held once it is in the socket, which the raylet reads to its end. Nothing waits there.
-- A stored put has no lineage, nor has a durable actor's result. So an escape also waits for the second copies of those
-  that it depends on, and for no others.
+- A stored put has no lineage, nor has a durable actor's result. So sharing an object also waits for the second copies
+  of those that it depends on, and for no others.
 - A reply *carries* the values of its small puts instead of waiting, if its receiver is of the same job and does not
   share this node's fate. The receiver gives them to a successor. They are recorded only if they live for `REVIEW_MS` or
   are passed on. This needs a held batch that calls for a successor, so the first reply after a pause waits.
-- Deletions join the next batch, or leave after `REVIEW_MS`. Escapes share a batch while the previous one is not held.
+- Deletions join the next batch, or leave after `REVIEW_MS`. New records share a batch while the previous one is not
+  held.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import NamedTuple
 from ftray.base.ids import PUT_INDEX
 from ftray.base.wire.messages import Ref
 from ftray.base.wire.owner_messages import RecordObjects
-from ftray.features.succession.logic.escape_log import EscapeLog
+from ftray.features.succession.logic.record_log import RecordLog
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.table import Entry
 
@@ -39,7 +40,7 @@ class _Waiter(NamedTuple):
 class Batches:
     """`has_peers()` says whether the cluster has other nodes."""
 
-    def __init__(self, log: EscapeLog, entries: Mapping[bytes, Entry], has_peers: Callable[[], bool]) -> None:
+    def __init__(self, log: RecordLog, entries: Mapping[bytes, Entry], has_peers: Callable[[], bool]) -> None:
         self._log = log
         self._entries = entries
         self._has_peers = has_peers

@@ -12,22 +12,22 @@ from math import inf
 from ftray.base.wire.messages import Message
 from ftray.base.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 from ftray.base.wire.owner_messages import (
+    BorrowerPoll,
+    BorrowerPollAnswer,
+    BorrowerPollProgress,
     CopyRecords,
     KeepRecords,
     RecordsHeld,
-    RollCall,
-    RollCallAnswer,
-    RollCallProgress,
 )
+from ftray.features.succession.logic.borrower_polls import BorrowerPolls, LocalBorrowerPolls, Poll
 from ftray.features.succession.logic.effects import Connect, Effect, NodeView, Reply
 from ftray.features.succession.logic.owners import Owners
-from ftray.features.succession.logic.records import RecordReplica, Records, life_key
+from ftray.features.succession.logic.records import RecordReplica, Records, incarnation_key
 from ftray.features.succession.logic.replication import Replication
-from ftray.features.succession.logic.roll_calls import Call, LocalRollCalls, RollCalls
 from ftray.features.succession.logic.takeover import Claim, Takeovers
 
-REQUESTS = (CopyRecords, KeepRecords, OwnerReleased, RollCall, StartSuccessor, SuccessorLocation)
-REPLIES = (RecordsHeld, RollCallAnswer, RollCallProgress, SuccessorStarted)
+REQUESTS = (CopyRecords, KeepRecords, OwnerReleased, BorrowerPoll, StartSuccessor, SuccessorLocation)
+REPLIES = (RecordsHeld, BorrowerPollAnswer, BorrowerPollProgress, SuccessorStarted)
 
 
 class NodeSuccession:
@@ -41,14 +41,14 @@ class NodeSuccession:
         self.takeovers = Takeovers(view, emit, self._claim_of, self._on_decided)
         self.undecided = self.takeovers.undecided
         self._requests_of_dead: dict[bytes, dict[bytes, int]] = {}
-        """By `life_key` of an undecided death: as `Owners.requested`."""
-        self.local_calls = LocalRollCalls(view, emit, self.owners, self.undecided, self._answer)
-        ask_own = partial(self.local_calls.on_question, view.node_id)
-        self.roll_calls = RollCalls(view, emit, self.owners, self.undecided, ask_own)
+        """By `incarnation_key` of an undecided death: as `Owners.requested`."""
+        self.local_polls = LocalBorrowerPolls(view, emit, self.owners, self.undecided, self._answer)
+        ask_own = partial(self.local_polls.on_question, view.node_id)
+        self.borrower_polls = BorrowerPolls(view, emit, self.owners, self.undecided, ask_own)
 
     def take_effect(self) -> Effect | None:
-        if not self._effects and self.local_calls.questions:
-            self.local_calls.review()
+        if not self._effects and self.local_polls.questions:
+            self.local_polls.review()
         return self._effects.popleft() if self._effects else None
 
     def lives(self, worker_id: bytes) -> bool:
@@ -56,24 +56,24 @@ class NodeSuccession:
         return self._view.is_connected(worker_id) or worker_id in self.owners.by_id or self.replica.has(worker_id)
 
     def needed_nodes(self) -> list[bytes]:
-        return [*self.owners.needed_nodes(), *filter(None, [self.records.replica]), *self.roll_calls.awaited()]
+        return [*self.owners.needed_nodes(), *filter(None, [self.records.replica]), *self.borrower_polls.awaited()]
 
     # --- this node's processes ---------------------------------------------------------------------------------------
 
     def on_process_gone(self, worker_id: bytes, killed: bool) -> bool:
         """Returns whether it gets a successor."""
-        for part in (self.records, self.roll_calls, self.local_calls):
+        for part in (self.records, self.borrower_polls, self.local_polls):
             part.on_process_gone(worker_id)
         return self.owners.on_process_gone(worker_id, killed)
 
     def on_successor_ready(self, worker_id: bytes, endpoint: str) -> None:
         start = self.owners.on_ready(worker_id, endpoint)
         if start is not None:
-            self.local_calls.on_successor_ready(worker_id, start.job_id)
+            self.local_polls.on_successor_ready(worker_id, start.job_id)
             if start.requester:
-                self.roll_calls.on_moved(self._view.node_id)
+                self.borrower_polls.on_moved(self._view.node_id)
             if start.crashed:
-                self.roll_calls.begin(worker_id, Call(start.job_id, endpoint, start.generation))
+                self.borrower_polls.begin(worker_id, Poll(start.job_id, endpoint, start.generation))
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
@@ -90,24 +90,24 @@ class NodeSuccession:
             case KeepRecords():
                 self.replica.on_keep(node_id, message)
             case StartSuccessor():
-                key = life_key(node_id, view.incarnation_of(node_id) if node_id in view.peers() else 0)
+                key = incarnation_key(node_id, view.incarnation_of(node_id) if node_id in view.peers() else 0)
                 self.owners.on_request(node_id, message, payload, self.replica.copy_of(key, message.worker_id))
             case SuccessorStarted():
                 self.owners.on_hosted(node_id, message)
             case OwnerReleased():
                 self.owners.on_released(message)
             case SuccessorLocation() if self.owners.on_announcement(node_id, message):
-                self.roll_calls.on_moved(node_id)
-            case RollCall():
-                self.local_calls.on_question(node_id, message)
-            case RollCallAnswer() | RollCallProgress():
-                self.roll_calls.on_answer(node_id, message)
+                self.borrower_polls.on_moved(node_id)
+            case BorrowerPoll():
+                self.local_polls.on_question(node_id, message)
+            case BorrowerPollAnswer() | BorrowerPollProgress():
+                self.borrower_polls.on_answer(node_id, message)
 
-    def _answer(self, caller: bytes, message: RollCallAnswer | RollCallProgress) -> None:
-        if caller == self._view.node_id:
-            self.roll_calls.on_answer(caller, message)
+    def _answer(self, requester: bytes, message: BorrowerPollAnswer | BorrowerPollProgress) -> None:
+        if requester == self._view.node_id:
+            self.borrower_polls.on_answer(requester, message)
         else:
-            self._emit(Reply(caller, message))
+            self._emit(Reply(requester, message))
 
     def on_node_joined(self, node_id: bytes) -> None:
         if self.owners.has_moved_here():
@@ -117,19 +117,19 @@ class NodeSuccession:
         """This node's link to a peer has opened."""
         self.records.on_link_changed(node_id)
         self.owners.on_connected(node_id)
-        self.roll_calls.ask(node_id)
+        self.borrower_polls.ask(node_id)
 
     def on_hello(self, node_id: bytes) -> None:
         """A peer has opened a link to this node."""
         self.replica.on_link_replaced(node_id)
         self.records.review()
-        self.roll_calls.ask(node_id)
+        self.borrower_polls.ask(node_id)
 
     # --- deaths of nodes ---------------------------------------------------------------------------------------------
 
     def on_node_death(self, node_id: bytes, incarnation: int, has_records: bool = True) -> None:
         """Without `has_records`, the cluster's owners share the fate of their processes."""
-        key = life_key(node_id, incarnation)
+        key = incarnation_key(node_id, incarnation)
         requested = self.owners.requested.pop(node_id, {})
         if has_records:
             self._requests_of_dead.setdefault(key, requested)
@@ -139,12 +139,12 @@ class NodeSuccession:
         self.owners.on_node_death(node_id)
         if not self.undecided:
             self.owners.on_all_decided()
-        self.local_calls.on_node_death(node_id)
-        self.roll_calls.on_node_death(node_id)
+        self.local_polls.on_node_death(node_id)
+        self.borrower_polls.on_node_death(node_id)
 
     def on_earlier_death(self, node_id: bytes, incarnation: int) -> None:
         """A node has died that never was a peer. It may have announced a successor all the same."""
-        if node_id in self.roll_calls.awaited() or node_id in self.owners.nodes():
+        if node_id in self.borrower_polls.awaited() or node_id in self.owners.nodes():
             self.on_node_death(node_id, incarnation)
         else:
             self.takeovers.on_earlier_death(node_id, incarnation)
@@ -196,6 +196,6 @@ class NodeSuccession:
                 self.owners.on_claimed(claim.node_id, location)
             elif worker_id in held:
                 self.owners.take_over(worker_id, held[worker_id])
-        self.roll_calls.on_decided(claim.node_id if claim.successors else b"", is_alive)
+        self.borrower_polls.on_decided(claim.node_id if claim.successors else b"", is_alive)
         if not self.undecided:
             self.owners.on_all_decided()

@@ -83,7 +83,7 @@ class Start(NamedTuple):
 
     def to_message(self, incarnations: Mapping[bytes, int], dead: Reversible[tuple[bytes, str]]) -> BecomeSuccessor:
         """`incarnations` has all live nodes, and `dead` the others in the order of their deaths. Records do not say
-        whether a node was fenced before or after it got an object. The roll call settles that."""
+        whether a node was fenced before or after it got an object. The borrower poll settles that."""
         intact = tuple(x for x, incarnation in incarnations.items() if incarnation == 1 or not self.crashed)
         latest = dict(islice(reversed(dead), DEAD_NODES_SENT_MAX))
         return BecomeSuccessor(self.generation, self.crashed, self.killed, intact, latest)
@@ -150,7 +150,7 @@ class Owners:
         self._gone: dict[bytes, None] = {}
         self.requested: dict[bytes, dict[bytes, int]] = {}
         """By live draining node: the owners that it has asked this one to host, and their moves here."""
-        self.heirs: set[bytes] = set()
+        self.new_hosts: set[bytes] = set()
         """The nodes that have taken this draining node's owners over from dead hosts. Others may not know that yet."""
 
     def _move(self, worker_id: bytes, phase: OwnerPhase, start: Start | None = None) -> Owner:
@@ -325,10 +325,10 @@ class Owners:
         assert start is not None
         need = Need.SURE if start.borrowers is None else self._need(worker_id)
         delegates = view.is_draining() and not start.requester
-        has_heir = delegates and any(map(view.stays, view.peers()))
-        if need is Need.NONE or (need is Need.SURE and delegates and not has_heir and not start.crashed):
+        has_host = delegates and any(map(view.stays, view.peers()))
+        if need is Need.NONE or (need is Need.SURE and delegates and not has_host and not start.crashed):
             self._give_up(worker_id)
-        elif need is Need.SURE and not has_heir:
+        elif need is Need.SURE and not has_host:
             self._move(worker_id, STARTING, start)
             self._emit(e.Fork(worker_id))
         elif self.by_id[worker_id].held_by:
@@ -534,7 +534,7 @@ class Owners:
                 self._give_up(worker_id)
         for worker_id, owner in [each for each in self.by_id.items() if each[1].delegate_died]:
             if owner.node_id not in (b"", self._view.node_id):
-                self.heirs.add(self._move(worker_id, REMOTE).node_id)
+                self.new_hosts.add(self._move(worker_id, REMOTE).node_id)
             elif owner.is_taken:
                 self._give_up(worker_id)
             else:

@@ -4,12 +4,12 @@ Role: pure. It changes the reference table, whose effects the shell (`succession
 
 Rules
 - The successor serves borrowers at once, but frees nothing until its node reports that every process has registered
-  again (`roll_calls.py`). Until then it also leaves the crashed process's own borrows in place: they may cover
+  again (`borrower_polls.py`). Until then it also leaves the crashed process's own borrows in place: they may cover
   references that are still on their way.
 - A small put may have no record, because a reply carried its value (`batches.py`). It is pending until its receiver
   brings the value, or all processes of the job have answered.
-- Tasks that were unfinished run again when a borrower first waits for a value, or after the roll call if their results
-  are still held. So the children of a failed attempt that nobody else needs do not run again.
+- Tasks that were unfinished run again when a borrower first waits for a value, or after the borrower poll if their
+  results are still held. So the children of a failed attempt that nobody else needs do not run again.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ process takes over its id and table. Records live only in the memory of a cluste
 | `UNSEEN` + a task's id | a mark: only recorded tasks have read its results (`lineage/uses.py`) |
 | `EXIT` | `Exit` |
 
-A running owner writes records ahead, without reference counts (`escape_log.py`). After a crash, `repair` derives what
+A running owner writes records ahead, without reference counts (`record_log.py`). After a crash, `repair` derives what
 it can from them. An exiting owner writes `final_records`, which have its whole table. To other processes an exit then
 looks like a briefly broken connection, and their usual recovery is enough (`owner/references/outbox.py`).
 

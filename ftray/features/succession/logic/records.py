@@ -37,7 +37,7 @@ def _size_of(items: dict[bytes, bytes]) -> int:
     return sum(map(len, items.values())) + RECORD_OVERHEAD_BYTES * len(items)
 
 
-def life_key(node_id: bytes, incarnation: int) -> bytes:
+def incarnation_key(node_id: bytes, incarnation: int) -> bytes:
     """Names one incarnation of a node."""
     return node_id + incarnation.to_bytes(8, "big")
 
@@ -86,13 +86,13 @@ class RecordReplica:
         self._size_bytes_max = size_bytes_max
         self._unmeasured_bytes = 0
         self.by_node: dict[bytes, dict[bytes, Records]] = {}
-        """By `life_key`, then by owner."""
+        """By `incarnation_key`, then by owner."""
         self._parts: dict[bytes, dict[bytes, bytes]] = {}
         """By node: the first parts of an update."""
 
     def on_copy(self, node_id: bytes, message: CopyRecords) -> None:
         update = message.update
-        owners = self.by_node.setdefault(life_key(node_id, message.incarnation), {})
+        owners = self.by_node.setdefault(incarnation_key(node_id, message.incarnation), {})
         if update is None:
             owners.pop(message.worker_id, None)
         elif message.more:
@@ -120,7 +120,7 @@ class RecordReplica:
         return size_bytes > self._size_bytes_max
 
     def on_keep(self, node_id: bytes, message: KeepRecords) -> None:
-        key = life_key(node_id, message.incarnation)
+        key = incarnation_key(node_id, message.incarnation)
         owners = self.by_node.pop(key, {})
         if kept := {x: owners[x] for x in message.worker_ids if x in owners}:
             self.by_node[key] = kept

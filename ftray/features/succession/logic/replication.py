@@ -46,7 +46,7 @@ from ftray.features.succession.logic.effects import (
     ToProcess,
 )
 from ftray.features.succession.logic.phases import step
-from ftray.features.succession.logic.records import Records, life_key
+from ftray.features.succession.logic.records import Records, incarnation_key
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.namespaces import RECORD_REPLICAS
 
@@ -303,7 +303,7 @@ class Replication:
     def _name(self, choice: int) -> None:
         if choice == self._choices:
             name = self.replica if self._has_entry else b""
-            command = KvPut(RECORD_REPLICAS, life_key(self._view.node_id, self.incarnation), name)
+            command = KvPut(RECORD_REPLICAS, incarnation_key(self._view.node_id, self.incarnation), name)
             self._emit(Commit(command, partial(self._on_written, choice)))
 
     def _on_written(self, choice: int, accepted: bool) -> None:

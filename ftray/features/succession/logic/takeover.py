@@ -25,7 +25,7 @@ import msgspec
 
 from ftray.features.succession.logic.effects import After, Commit, Emit, NodeView, Read
 from ftray.features.succession.logic.phases import step
-from ftray.features.succession.logic.records import life_key
+from ftray.features.succession.logic.records import incarnation_key
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS, Namespace
 
@@ -85,7 +85,7 @@ class Takeovers:
         self._claim_of = claim_of
         self._on_decided = on_decided
         self.undecided: dict[bytes, TakeoverPhase] = {}
-        """By `life_key`."""
+        """By `incarnation_key`."""
         self._waited_ms: dict[bytes, float] = {}
         self._unasked: OrderedDict[bytes, int] = OrderedDict()
         """Nodes that died before this one knew them, and their incarnations."""
@@ -102,7 +102,7 @@ class Takeovers:
 
     def begin(self, node_id: bytes, incarnation: int) -> None:
         self._unasked.pop(node_id, None)
-        if (key := life_key(node_id, incarnation)) not in self.undecided:
+        if (key := incarnation_key(node_id, incarnation)) not in self.undecided:
             self.undecided[key] = FINDING_REPLICA
             self._read(RECORD_REPLICAS, key, self._on_replica)
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, assert_never
 from ftray.base.ids import short
 from ftray.base.wire.messages import Message, SuccessorReady, TransferOwnership
 from ftray.base.wire.node_messages import ClientDied, SuccessorStarted
-from ftray.base.wire.owner_messages import RecordObjects, RollCallAnswer
+from ftray.base.wire.owner_messages import BorrowerPollAnswer, RecordObjects
 from ftray.base.wire.process_endpoints import ProcessEndpoint, format_process_endpoint, worker_socket
 from ftray.features.succession.logic import effects as e
 from ftray.features.succession.logic.node import REPLIES, REQUESTS, NodeSuccession
@@ -122,7 +122,7 @@ class Succession:
         local.register(RecordObjects, self._on_records)
         local.register(SuccessorReady, self._on_successor_ready)
         local.register(
-            RollCallAnswer, lambda client, x: handle(logic.local_calls.on_process_answer, client.worker_id, x)
+            BorrowerPollAnswer, lambda client, x: handle(logic.local_polls.on_process_answer, client.worker_id, x)
         )
         for kind in REQUESTS:
             raylet.peer_server.router.register_with_payload(

@@ -1,10 +1,10 @@
-"""Takes over the references in the calls of a caller that has crashed (`succession/worker/roll_call.py`).
+"""Takes over the references in the calls of a caller that has crashed (`succession/worker/borrower_poll.py`).
 
 Role: shell, in workers, under the runtime's lock. A caller covers the references in a call until the reply. After its
 crash the actor borrows them itself for as long, whether the call is queued, deferred or running.
 
-Rejected: waiting until the calls have loaded their arguments (a busy actor would delay every roll call in the cluster,
-and might itself be waiting for one).
+Rejected: waiting until the calls have loaded their arguments (a busy actor would delay every borrower poll in the
+cluster, and might itself be waiting for one).
 """
 
 from __future__ import annotations

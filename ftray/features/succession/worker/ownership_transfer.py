@@ -23,7 +23,7 @@ from functools import partial
 from ftray.base.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
 from ftray.base.wire.reactor import Link
 from ftray.exceptions import ActorDiedError, OwnerDiedError
-from ftray.features.durable.caller.keeping import Keepers
+from ftray.features.durable.caller.keeping import DurableBorrowers
 from ftray.features.succession.logic.lineage_transfer import PackedTasks, make_tasks
 from ftray.features.succession.logic.record_format import (
     CreatedActor,
@@ -39,7 +39,7 @@ from ftray.features.succession.logic.record_format import (
     restore_objects,
 )
 from ftray.features.succession.logic.records import attempts_skipped
-from ftray.features.succession.worker.escapes import EXIT_WAIT_S, Escapes
+from ftray.features.succession.worker.shared_references import EXIT_WAIT_S, SharedReferences
 from ftray.features.succession.worker.successor import Successor
 from ftray.gcs.state.tables import ActorRecord
 from ftray.owner.references.objects import FAILED, IN_STORE, PENDING
@@ -50,7 +50,7 @@ from ftray.owner.shell.runtime.waiting import block
 
 
 class OwnershipTransfer:
-    def __init__(self, owner: Owner, escapes: Escapes, keepers: Keepers) -> None:
+    def __init__(self, owner: Owner, shared_references: SharedReferences, durable_borrowers: DurableBorrowers) -> None:
         self._runtime = owner.runtime
         self._raylet = owner.raylet
         self._gcs = owner.gcs
@@ -63,17 +63,17 @@ class OwnershipTransfer:
         self._groups = owner.groups
         self._actors = owner.actors
         self._copies = owner.objects.copies
-        self._escapes = escapes
-        self._keepers = keepers
+        self._shared_references = shared_references
+        self._durable_borrowers = durable_borrowers
         self._send_frees = owner.objects.send_frees
 
     def hand_over(self, callers: Callable[[], list[PeerHello]], keeps_pins: bool = False) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
         exit after `flush_before_exit`. `callers` may hold replies without having any other link. Not under the lock."""
-        self._escapes.wait_for_releases()
+        self._shared_references.wait_for_releases()
         with self._runtime.lock:
             link = self._raylet.link
-            if link is None or self._escapes.is_rebuilding():  # its records serve the next successor
+            if link is None or self._shared_references.is_rebuilding():  # its records serve the next successor
                 return
             self._runtime.process_releases()
             self._send_state(link, callers(), keeps_pins)
@@ -95,13 +95,13 @@ class OwnershipTransfer:
         may_restart = self._actors.creation.may_restart_detached()
         borrowers = sorted(self._runtime.table.borrowers())
         if not (borrowers or may_restart or any(entry.pinned for entry in self._runtime.entries.values())):
-            self._escapes.before_exit()
+            self._shared_references.before_exit()
             return
         self._runtime.reactor.flush_dirty()
         objects = {x: self._final_record(x, entry) for x, entry in self._runtime.entries.items()}
         state = self._exit_state(callers, borrowers, lost_nodes)
         self._peers.leave()
-        self._escapes.stop()
+        self._shared_references.stop()
         lineage, uses = self._reconstruction.lineage, self._reconstruction.uses
         records = final_records(objects, lineage, uses, self._lineage_functions(), actors, state)
         link.send(TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)), encode_record(records))
@@ -117,9 +117,9 @@ class OwnershipTransfer:
 
     def _inherited_references(self, actors: dict[bytes, CreatedActor], unfinished: list[bytes]) -> Counter[bytes]:
         """The references that the successor holds in place of this process, with their counts."""
-        held = Counter(x for actor in actors.values() for x in actor.holds) + self._escapes.unreleased
+        held = Counter(x for actor in actors.values() for x in actor.holds) + self._shared_references.unreleased
         for task_id in unfinished:  # the successor runs them again
-            if (task := self._escapes.unfinished(task_id)) is not None:
+            if (task := self._shared_references.unfinished(task_id)) is not None:
                 held.update(task.pinned_ids)
         held.update(x for found in self._reconstruction.lineage.tasks.values() for x in found.task.pinned_ids)
         return held
@@ -129,7 +129,7 @@ class OwnershipTransfer:
         if entry.state is PENDING and entry.owner is None:  # nothing will make it now
             owner = self._runtime.worker_id.hex()
             error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=owner)
-        record = final_record(entry, None if error is None else self._escapes.packed_error(error))
+        record = final_record(entry, None if error is None else self._shared_references.packed_error(error))
         record.copies, record.copy_nodes = self._copies.state_of(object_id) or (0, ())
         record.evicted = self._reconstruction.lineage.was_evicted(object_id)
         return record
@@ -154,16 +154,16 @@ class OwnershipTransfer:
         if self._runtime.is_driver or not creation.owned <= creation.adopted.keys():  # A crash would end those actors.
             return []
         own = (x for x, entry in self._runtime.entries.items() if entry.owner is None and entry.state is PENDING)
-        return list(dict.fromkeys(x[:16] for x in own if x in self._escapes.recorded))
+        return list(dict.fromkeys(x[:16] for x in own if x in self._shared_references.recorded))
 
     def _refund_unfinished_tasks(self) -> None:
         """Gives each the retry that the successor will take, and each rerun its own back. None of them has failed."""
-        found = (self._escapes.unfinished(task_id) for task_id in self._unfinished_tasks())
+        found = (self._shared_references.unfinished(task_id) for task_id in self._unfinished_tasks())
         tasks = [x for x in found if x is not None and not x.rerun and x.may_run_twice]
         for task in tasks:
             task.refund_node_retry()
         if changed := [*(task.task_id for task in tasks), *self._reconstruction.references.waive_reruns()]:
-            self._escapes.record_tasks(changed)
+            self._shared_references.record_tasks(changed)
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
         """The serialized functions of the lineage, as far as this process still has them."""
@@ -197,7 +197,7 @@ class OwnershipTransfer:
             repair(records, runtime.worker_id, message.killed, attempts_skipped(message.generation))
         restore_objects(runtime.table, runtime.states, records)
         successor = Successor(
-            runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
+            runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._shared_references, message
         )
         runtime.features.attach(successor)
         self._runtime.state.record_lineage()
@@ -206,7 +206,9 @@ class OwnershipTransfer:
         self._restore_lineage(records, message)
         self._restore_actors(records.actors)
         self._reconnect(records.exit)
-        self._escapes.record_all((x, a.class_name, a.holds) for x, a in records.actors.items() if not a.is_owned)
+        self._shared_references.record_all(
+            (x, a.class_name, a.holds) for x, a in records.actors.items() if not a.is_owned
+        )
         if any(entry.contains for entry in runtime.entries.values()):
             runtime.tick_soon()  # It may have containers to trim.
         self._raylet.send(SuccessorReady())
@@ -241,8 +243,8 @@ class OwnershipTransfer:
                 channel.outbox.restore(deque(decode(message) for message in unacknowledged))
                 peers.reconnect(channel)
         for worker_id in sorted(table.borrowers()):
-            if worker_id in self._keepers:
-                self._keepers.adopt(worker_id)
+            if worker_id in self._durable_borrowers:
+                self._durable_borrowers.adopt(worker_id)
                 continue
             endpoint, node_id = state.addresses.get(worker_id, ("", b""))
             endpoint = endpoint or state.channels.get(worker_id, ("",))[0]

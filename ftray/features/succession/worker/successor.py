@@ -13,7 +13,7 @@ from ftray.base.wire.owner_messages import BorrowersKnown, LenderReport
 from ftray.base.wire.reactor import Link
 from ftray.exceptions import OwnerDiedError
 from ftray.features.succession.logic.rebuilding import REBUILT, Rebuilding
-from ftray.features.succession.worker.escapes import Escapes
+from ftray.features.succession.worker.shared_references import SharedReferences
 from ftray.owner.features import Feature
 from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.types import ReviewLineage
@@ -35,18 +35,18 @@ class Successor(Feature):
         peers: Peers,
         reconstruction: Reconstruction,
         recovery: Recovery,
-        escapes: Escapes,
+        shared_references: SharedReferences,
         start: BecomeSuccessor,
     ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._recovery = recovery
-        self._escapes = escapes
+        self._shared_references = shared_references
         self._reconstruction = reconstruction
         self._logic = Rebuilding(runtime.table, runtime.states, start.crashed, start.killed)
         self._reports: list[tuple[PeerHello, LenderReport]] = []
         reconstruction.lineage.has_unfinished = self._logic.has_unfinished
-        escapes.batches.rebuilding = start.crashed
+        shared_references.batches.rebuilding = start.crashed
         raylet.router.register(BorrowersKnown, self._on_answers)
         peers.router.register(LenderReport, self._on_report)
 
@@ -57,7 +57,7 @@ class Successor(Feature):
 
     def _on_report(self, link: Link, message: LenderReport) -> None:
         self._reports.append((link.peer, message))
-        self._escapes.holds_back_references(self._logic.on_values(message.values), lambda: None)
+        self._shared_references.holds_back_references(self._logic.on_values(message.values), lambda: None)
         if self._logic.phase is REBUILT:
             self._give_back()
 
@@ -67,7 +67,7 @@ class Successor(Feature):
 
     def _finish(self) -> None:
         if self._logic.finish(self._finish):
-            self._escapes.on_rebuilt()
+            self._shared_references.on_rebuilt()
             self._runtime.run_effects()
             self._give_back()
             self._run_unfinished()
@@ -83,14 +83,14 @@ class Successor(Feature):
             if unneeded := tuple(x for x in report.object_ids if x not in self._runtime.entries):
                 channel.send(RemoveBorrowers(unneeded))
             for task_id, attempt, index in report.replies:
-                task = self._escapes.unfinished(task_id)
+                task = self._shared_references.unfinished(task_id)
                 if task is None or attempt < task.attempt:  # else it answers this process, and is still on its way
                     channel.send(ReturnsHeld(task_id, attempt, index))
 
     def _run_unfinished(self) -> None:
         if unfinished := self._logic.take_unfinished():
             resubmit = partial(self._resubmit, unfinished)
-            if self._escapes.commit((), resubmit):
+            if self._shared_references.commit((), resubmit):
                 resubmit()
 
     def _resubmit(self, object_ids: list[bytes]) -> None:

@@ -34,7 +34,7 @@ log = logging.getLogger("ftray.worker")
 
 WAIT_MS = 10_000.0
 """How long a `put`, a result or a drain waits for nodes that are unreachable or refuse. Transfers take their time."""
-SPARE_WAIT_MS = 2_000.0
+SECOND_COPY_WAIT_MS = 2_000.0
 """How long a reference that leaves its owner waits for such nodes to take a second copy of its value."""
 
 Done = Callable[[], None]
@@ -71,7 +71,7 @@ class ObjectCopies:
         self.later_values = LaterValues()
         self.nodes = 0
         """At least so many nodes can take copies, as far as this process knows."""
-        self._warned_of_spares = False
+        self._warned_of_second_copy = False
         self._requests = itertools.count(1)
 
     @property
@@ -133,7 +133,7 @@ class ObjectCopies:
             else:
                 self._follow(object_id, kept)
 
-    def add_spares(self, object_ids: Iterable[bytes], done: Done) -> None:
+    def add_second_copies(self, object_ids: Iterable[bytes], done: Done) -> None:
         """Gives those of these owned objects that are stored a second copy, if that is possible."""
         holds = Holds(done)
         for object_id in object_ids if self.is_supported else ():
@@ -142,24 +142,24 @@ class ObjectCopies:
             if location is None or self._runtime.entries[object_id].owner is not None:
                 continue
             if kept is None or kept.count < 2:
-                settled = partial(self._on_spare_settled, object_id, holds.add())
+                settled = partial(self._on_second_copy_settled, object_id, holds.add())
                 value_id = location.value_id(object_id)
-                self._declare(value_id, 2, location.size, (location.node_id,), settled, SPARE_WAIT_MS)
+                self._declare(value_id, 2, location.size, (location.node_id,), settled, SECOND_COPY_WAIT_MS)
             elif kept.waiters:
                 kept.waiters.append(holds.add())
         holds.release()
 
-    def _on_spare_settled(self, object_id: bytes, done: Done) -> None:
+    def _on_second_copy_settled(self, object_id: bytes, done: Done) -> None:
         """Warns once if the wait has timed out. In a cluster without another node, the wait ends at once."""
         kept = self.of(object_id)
-        if kept is not None and kept.timed_out and not self._warned_of_spares:
-            self._warned_of_spares = True
+        if kept is not None and kept.timed_out and not self._warned_of_second_copy:
+            self._warned_of_second_copy = True
             log.warning(
                 "the object %s cannot be computed again, and has no second copy after %g s: %s. The program goes on, "
                 "and ftray keeps trying. Until then, this object and others like it are lost if their node dies. Use "
                 "ftray.put(value, copies=2) where the program must not go on without a second copy",
                 object_id.hex(),
-                SPARE_WAIT_MS / 1000,
+                SECOND_COPY_WAIT_MS / 1000,
                 kept.missing,
             )
         done()

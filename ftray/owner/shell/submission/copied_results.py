@@ -67,8 +67,8 @@ class CopiedResults:
         holds.release()
 
     def on_closed(self, lease: Lease, handle: Callable[[], None]) -> None:
-        """Holds the end of a channel behind its results. A result with references is lost with its worker, since a roll
-        call would not find them here."""
+        """Holds the end of a channel behind its results. A result with references is lost with its worker, since a
+        borrower poll would not find them here."""
         self._dispatcher.close(lease)
         if any(_has_references(each.message) for each in self._held.results(lease)):
             self.give_up(lease)

@@ -13,7 +13,7 @@ from ftray.base.wire.owner_messages import RecordObjects
 from ftray.features.succession.logic import effects as e
 from ftray.features.succession.logic import owners
 from ftray.features.succession.logic.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
-from ftray.features.succession.logic.records import Records, after_takeover, life_key
+from ftray.features.succession.logic.records import Records, after_takeover, incarnation_key
 from ftray.features.succession.logic.replication import LATE, NAMING, PART_BYTES, WINDOW_BYTES
 from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
 
@@ -82,7 +82,10 @@ def test_records_that_exceed_the_window_are_copied_by_acknowledgements_alone():
         world.b.receive(link)
         world.a.receive_reply(link)
     assert world.a.logic.records.is_protected
-    assert world.b.logic.replica.copy_of(life_key(world.a.node_id, 1), world.worker_id).items.keys() >= changes.keys()
+    assert (
+        world.b.logic.replica.copy_of(incarnation_key(world.a.node_id, 1), world.worker_id).items.keys()
+        >= changes.keys()
+    )
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
@@ -99,10 +102,10 @@ def test_owners_wait_for_a_link_to_the_stable_node_but_not_for_ever(world, is_re
     node.notice_break(link)
     process.record()
     world.run()
-    assert records.is_protected and records.is_exposed and not process.identity.escaped
+    assert records.is_protected and records.is_exposed and not process.identity.is_shared
     world.held.remove(("link", node.node_id, stable.node_id) if is_reached else ("timers", node.node_id))
-    world.run(until=lambda: process.identity.escaped)
-    assert process.identity.escaped and records.is_protected and records.is_exposed != is_reached
+    world.run(until=lambda: process.identity.is_shared)
+    assert process.identity.is_shared and records.is_protected and records.is_exposed != is_reached
 
 
 def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world):
@@ -114,7 +117,7 @@ def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world
     world.hold("gcs", world.c)
     world.hold("gcs", world.d)
     world.run()
-    assert records.phase is LATE and process.identity.escaped
+    assert records.phase is LATE and process.identity.is_shared
     world.heal()
     assert records.is_protected
 
@@ -128,11 +131,11 @@ def test_owners_wait_while_their_node_alone_is_cut_off_from_the_gcs(world):
     for _ in range(10):
         world.run()
         world.c.fire()
-    assert records.phase is NAMING and not process.identity.escaped
+    assert records.phase is NAMING and not process.identity.is_shared
     world.held.remove(("timers", world.c.node_id))
     world.hold("gcs", world.d)
     world.run()
-    assert records.phase is LATE and process.identity.escaped
+    assert records.phase is LATE and process.identity.is_shared
 
 
 def test_owners_wait_on_when_the_others_refuse_their_node_because_it_was_declared_dead(world):
@@ -148,7 +151,7 @@ def test_owners_wait_on_when_the_others_refuse_their_node_because_it_was_declare
         world.run()
         if world.c.timers:
             world.c.fire()
-    assert not world.c.is_linked(world.d.node_id) and not process.identity.escaped
+    assert not world.c.is_linked(world.d.node_id) and not process.identity.is_shared
     world.settle()
 
 
@@ -478,8 +481,8 @@ def test_a_late_decision_on_a_fenced_node_leaves_the_requests_of_its_next_incarn
 
 
 def test_a_requested_successor_has_its_requesters_records_and_not_those_of_a_dead_node(world):
-    stale = world.b.logic.replica.copy_of(life_key(world.a.node_id, 1), world.worker_id)
-    world.c.logic.replica.by_node[life_key(world.a.node_id, 1)] = {world.worker_id: stale}  # as a former replica
+    stale = world.b.logic.replica.copy_of(incarnation_key(world.a.node_id, 1), world.worker_id)
+    world.c.logic.replica.by_node[incarnation_key(world.a.node_id, 1)] = {world.worker_id: stale}  # as a former replica
     world.hold("watch", world.c)
     world.declare_dead(world.a)
     world.run_until(world.b, SERVING)
@@ -510,7 +513,7 @@ def test_a_node_that_was_declared_dead_names_no_first_replica(world):
     process.record()
     world.hold("watch", world.d)
     world.run(1_000)
-    assert world.kv[RECORD_REPLICAS, life_key(world.c.node_id, 1)] == b""
+    assert world.kv[RECORD_REPLICAS, incarnation_key(world.c.node_id, 1)] == b""
     world.settle()
 
 
@@ -522,12 +525,12 @@ def test_a_silent_replica_is_waited_for_as_long_as_it_lives(world):
     world.run(3_000)
     waited_ms = sum(x[1].delay_ms for x in world.trace if x[0] is world.d and isinstance(x[1], e.After))
     assert waited_ms > 300_000
-    assert (CLAIMS, life_key(world.a.node_id, 1)) not in world.kv
+    assert (CLAIMS, incarnation_key(world.a.node_id, 1)) not in world.kv
     world.settle_on(world.b)
 
 
 @pytest.mark.parametrize("caller_lags", ["watch", "gcs"])
-def test_a_roll_call_finds_a_borrower_whose_host_has_died_before_announcing_it(world, caller_lags):
+def test_a_borrower_poll_finds_a_borrower_whose_host_has_died_before_announcing_it(world, caller_lags):
     """The borrower moves from `b` to `c`, and `d` takes it over. Both have answered before."""
     borrower = world.start(world.b)
     borrower.record()
@@ -539,7 +542,7 @@ def test_a_roll_call_finds_a_borrower_whose_host_has_died_before_announcing_it(w
     world.run()
     world.crash(world.owner)
     world.run()
-    assert world.a.logic.roll_calls.awaited() == [world.b.node_id]
+    assert world.a.logic.borrower_polls.awaited() == [world.b.node_id]
     for what, *nodes in (("workers", world.c), ("workers", world.d), (caller_lags, world.a), ("drain", world.b)):
         world.hold(what, *nodes)
     world.held.remove(("link", world.b.node_id, world.c.node_id))
@@ -547,19 +550,19 @@ def test_a_roll_call_finds_a_borrower_whose_host_has_died_before_announcing_it(w
     world.hold("link", world.d, world.a)
     world.stop(world.c)
     world.run(1_000)
-    assert world.b.owners.phase_of(borrower.worker_id) is REMOTE and world.a.logic.roll_calls.calls
+    assert world.b.owners.phase_of(borrower.worker_id) is REMOTE and world.a.logic.borrower_polls.polls
     world.settle()
     assert borrower.worker_id in world.serving(world.worker_id).table.borrowers()
 
 
-def test_a_roll_call_does_not_end_while_a_death_is_undecided(world):
+def test_a_borrower_poll_does_not_end_while_a_death_is_undecided(world):
     world.hold("link", world.a, world.c)
     world.crash(world.owner)
     world.run()
     world.hold("gcs", world.a)
     world.stop(world.c)
     world.run()
-    assert world.a.logic.roll_calls.calls and not world.a.logic.roll_calls.awaited()
+    assert world.a.logic.borrower_polls.polls and not world.a.logic.borrower_polls.awaited()
     world.settle_on(world.a)
 
 
@@ -599,7 +602,7 @@ def test_a_takeover_counts_as_later_than_all_moves_even_from_an_early_generation
     assert Records(b"job", generation=0, moves=moves).takeover_number > moves
 
 
-def test_a_roll_call_asks_a_node_that_is_known_only_by_its_announcement(world):
+def test_a_borrower_poll_asks_a_node_that_is_known_only_by_its_announcement(world):
     world.borrower.record()
     world.run()
     world.borrow(world.owner, world.borrower)
@@ -615,5 +618,5 @@ def test_a_roll_call_asks_a_node_that_is_known_only_by_its_announcement(world):
     assert world.serving(world.borrower.worker_id).node is new and new.node_id not in world.a.alive
     world.crash(world.owner)
     world.run(1_000)
-    assert world.a.logic.roll_calls.awaited() == [new.node_id]
+    assert world.a.logic.borrower_polls.awaited() == [new.node_id]
     world.settle_on(world.a)

@@ -1,15 +1,16 @@
 """Finds the borrowers of a crashed owner, by asking every process of the cluster to register with its successor.
 
-Role: pure. The successor's node asks all nodes (`RollCalls`), and each asks its own processes (`LocalRollCalls`).
+Role: pure. The successor's node asks all nodes (`BorrowerPolls`), and each asks its own processes
+(`LocalBorrowerPolls`).
 
 Rules
 - A borrower may itself be between two processes. So a node answers only when its pending successors have started and
-  answered, and no roll call ends while a death is undecided. A node is asked again if a successor moves to it. Nothing
-  else repeats a question, so a roll call ends although nodes and owners keep failing.
+  answered, and no borrower poll ends while a death is undecided. A node is asked again if a successor moves to it.
+  Nothing else repeats a question, so a borrower poll ends although nodes and owners keep failing.
 - An answer counts for all earlier questions too.
 - A silent process or node delays the freeing of objects. Only one of the owner's job also delays readers, since it may
   have the value of a small put (`batches.py`). After `PROGRESS_MS`, a node reports the jobs that it still waits for.
-- Each node also reports the owner's objects in its store. The successor frees those that never escaped.
+- Each node also reports the owner's objects in its store. The successor frees those that were never shared.
 
 Rejected: recording who borrows (a write before each first borrow, and references in flight would still be missed); a
 deadline (a stopped borrower would lose its objects).
@@ -24,7 +25,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from ftray.base.wire.owner_messages import BorrowersKnown, RollCall, RollCallAnswer, RollCallProgress
+from ftray.base.wire.owner_messages import BorrowerPoll, BorrowerPollAnswer, BorrowerPollProgress, BorrowersKnown
 from ftray.features.succession.logic.effects import After, Connect, Emit, NodeView, ReportObjects, Send, ToProcess
 from ftray.features.succession.logic.owners import Owners
 from ftray.features.succession.logic.phases import step
@@ -32,37 +33,38 @@ from ftray.features.succession.logic.phases import step
 PROGRESS_MS = 1_000.0
 
 
-class RollCallPhase(enum.Enum):
+class BorrowerPollPhase(enum.Enum):
     ASKING = enum.auto()
     JOB_ANSWERED = enum.auto()
     ENDED = enum.auto()
 
 
-ASKING, JOB_ANSWERED, ENDED = RollCallPhase
-TRANSITIONS: Final[dict[RollCallPhase, dict[RollCallPhase, str]]] = {
+ASKING, JOB_ANSWERED, ENDED = BorrowerPollPhase
+TRANSITIONS: Final[dict[BorrowerPollPhase, dict[BorrowerPollPhase, str]]] = {
     ASKING: {JOB_ANSWERED: "only other jobs are silent", ENDED: "all have answered"},
     JOB_ANSWERED: {ENDED: "all have answered"},
     ENDED: {},
 }
 
 
-class Call(Struct):
-    """The roll call of one successor."""
+class Poll(Struct):
+    """The borrower poll of one successor."""
 
     job_id: bytes
     endpoint: str
     generation: int
-    phase: RollCallPhase = ASKING
+    phase: BorrowerPollPhase = ASKING
     nodes: dict[bytes, int] = {}
     """The nodes that owe an answer -> the first question whose answer counts."""
     job_nodes: set[bytes] = set()
     """The nodes on which processes of the owner's job may be silent."""
-    heirs: set[tuple[bytes, bytes]] = set()
-    """The nodes that have named heirs in their answers, with each heir. Two nodes may name each other."""
+    new_hosts: set[tuple[bytes, bytes]] = set()
+    """The nodes that have named new hosts in their answers, with each host. Two nodes may name each other."""
 
 
-class RollCalls:
-    """The roll calls of this node's successors. `undecided` is a live view of the deaths whose claims are unread."""
+class BorrowerPolls:
+    """The borrower polls of this node's successors. `undecided` is a live view of the deaths whose claims are
+    unread."""
 
     def __init__(
         self,
@@ -70,57 +72,57 @@ class RollCalls:
         emit: Emit,
         owners: Owners,
         undecided: Collection[bytes],
-        ask_own: Callable[[RollCall], None],
+        ask_own: Callable[[BorrowerPoll], None],
     ) -> None:
         self._view = view
         self._emit = emit
         self._owners = owners
         self._undecided = undecided
         self._ask_own = ask_own
-        self.calls: dict[bytes, Call] = {}
+        self.polls: dict[bytes, Poll] = {}
         self._number = 0
         self._unasked: dict[bytes, None] = {}
 
     def awaited(self) -> list[bytes]:
-        return [node_id for call in self.calls.values() for node_id in call.nodes]
+        return [node_id for poll in self.polls.values() for node_id in poll.nodes]
 
-    def begin(self, worker_id: bytes, call: Call) -> None:
-        self.calls[worker_id] = call
-        self._await_all(call)
-        call.job_nodes = set(call.nodes)
+    def begin(self, worker_id: bytes, poll: Poll) -> None:
+        self.polls[worker_id] = poll
+        self._await_all(poll)
+        poll.job_nodes = set(poll.nodes)
 
     def on_process_gone(self, worker_id: bytes) -> None:
-        self.calls.pop(worker_id, None)
+        self.polls.pop(worker_id, None)
 
     def on_moved(self, node_id: bytes) -> None:
         """A successor has come to that node, which may have answered before."""
-        for call in self.calls.values():
-            self._await(call, (node_id,))
+        for poll in self.polls.values():
+            self._await(poll, (node_id,))
 
     def on_node_death(self, node_id: bytes) -> None:
-        for call in self.calls.values():
-            call.job_nodes.discard(node_id)
-            call.nodes.pop(node_id, None)
+        for poll in self.polls.values():
+            poll.job_nodes.discard(node_id)
+            poll.nodes.pop(node_id, None)
         self._end_complete()
 
-    def on_decided(self, heir: bytes, is_alive: bool) -> None:
-        """`heir` takes over a dead node's owners, if any node does."""
-        if heir and is_alive:
-            self.on_moved(heir)
-        elif heir:  # it is dead too, and its own heir is not known here
-            for call in self.calls.values():
-                self._await_all(call)
+    def on_decided(self, new_host: bytes, is_alive: bool) -> None:
+        """`new_host` takes over a dead node's owners, if any node does."""
+        if new_host and is_alive:
+            self.on_moved(new_host)
+        elif new_host:  # it is dead too, and its own new host is not known here
+            for poll in self.polls.values():
+                self._await_all(poll)
         self._end_complete()
 
-    def _await_all(self, call: Call) -> None:
+    def _await_all(self, poll: Poll) -> None:
         """A node may announce a successor before this one has learned that it has joined."""
-        self._await(call, (self._view.node_id, *self._view.peers(), *self._owners.nodes()))
+        self._await(poll, (self._view.node_id, *self._view.peers(), *self._owners.nodes()))
 
-    def _await(self, call: Call, nodes: Iterable[bytes]) -> None:
+    def _await(self, poll: Poll, nodes: Iterable[bytes]) -> None:
         if not self._unasked:  # one question serves all successors that start together
             self._emit(After(0, self._ask_all))
         for node_id in nodes:
-            call.nodes[node_id] = self._number + 1
+            poll.nodes[node_id] = self._number + 1
             self._unasked[node_id] = None
 
     def _ask_all(self) -> None:
@@ -131,10 +133,10 @@ class RollCalls:
 
     def ask(self, node_id: bytes) -> None:
         """Asks a node that owes an answer. Call it when either link with that node has opened."""
-        if not any(node_id in call.nodes for call in self.calls.values()):
+        if not any(node_id in poll.nodes for poll in self.polls.values()):
             return
-        owners = {x: (call.endpoint, call.generation) for x, call in self.calls.items()}
-        question = RollCall(self._number, owners)
+        owners = {x: (poll.endpoint, poll.generation) for x, poll in self.polls.items()}
+        question = BorrowerPoll(self._number, owners)
         if node_id == self._view.node_id:
             self._ask_own(question)
         else:
@@ -142,46 +144,46 @@ class RollCalls:
             if self._view.knows_us(node_id):
                 self._emit(Send(node_id, question))
 
-    def on_answer(self, node_id: bytes, message: RollCallAnswer | RollCallProgress) -> None:
-        for call in self.calls.values():
-            if node_id in call.nodes and call.nodes[node_id] <= message.number:
-                if isinstance(message, RollCallAnswer):
-                    del call.nodes[node_id]
-                    self._await_heirs(call, node_id, message.heirs)
-                if isinstance(message, RollCallAnswer) or call.job_id not in message.silent_jobs:
-                    call.job_nodes.discard(node_id)
+    def on_answer(self, node_id: bytes, message: BorrowerPollAnswer | BorrowerPollProgress) -> None:
+        for poll in self.polls.values():
+            if node_id in poll.nodes and poll.nodes[node_id] <= message.number:
+                if isinstance(message, BorrowerPollAnswer):
+                    del poll.nodes[node_id]
+                    self._await_new_hosts(poll, node_id, message.new_hosts)
+                if isinstance(message, BorrowerPollAnswer) or poll.job_id not in message.silent_jobs:
+                    poll.job_nodes.discard(node_id)
         self._end_complete()
 
-    def _await_heirs(self, call: Call, node_id: bytes, heirs: Iterable[bytes]) -> None:
-        for heir in heirs:
-            if heir in self._view.peers() and (node_id, heir) not in call.heirs:
-                call.heirs.add((node_id, heir))
-                self._await(call, (heir,))
+    def _await_new_hosts(self, poll: Poll, node_id: bytes, new_hosts: Iterable[bytes]) -> None:
+        for new_host in new_hosts:
+            if new_host in self._view.peers() and (node_id, new_host) not in poll.new_hosts:
+                poll.new_hosts.add((node_id, new_host))
+                self._await(poll, (new_host,))
 
     def _end_complete(self) -> None:
-        for worker_id, call in list(self.calls.items()):
-            if not call.nodes and not self._undecided:
-                step(TRANSITIONS, self.calls.pop(worker_id).phase, ENDED)
+        for worker_id, poll in list(self.polls.items()):
+            if not poll.nodes and not self._undecided:
+                step(TRANSITIONS, self.polls.pop(worker_id).phase, ENDED)
                 self._emit(ToProcess(worker_id, BorrowersKnown()))
-            elif not call.job_nodes and call.phase is ASKING:
-                call.phase = step(TRANSITIONS, call.phase, JOB_ANSWERED)
+            elif not poll.job_nodes and poll.phase is ASKING:
+                poll.phase = step(TRANSITIONS, poll.phase, JOB_ANSWERED)
                 self._emit(ToProcess(worker_id, BorrowersKnown(only_in_job=True)))
 
 
 class Question(Struct):
     """A node's question, while this node's processes are asked."""
 
-    caller: bytes
-    asked: RollCall
-    passed_on: RollCall
+    requester: bytes
+    asked: BorrowerPoll
+    passed_on: BorrowerPoll
     silent: dict[bytes, bytes]
     """The processes that have not answered, and their jobs."""
     reported: set[bytes] | None = None
-    """The silent jobs as the caller knows them. None before `PROGRESS_MS`."""
+    """The silent jobs as the requester knows them. None before `PROGRESS_MS`."""
 
 
-class LocalRollCalls:
-    """Asks this node's processes. `answer(caller, message)` replies to a node, which may be this one."""
+class LocalBorrowerPolls:
+    """Asks this node's processes. `answer(requester, message)` replies to a node, which may be this one."""
 
     def __init__(
         self,
@@ -189,7 +191,7 @@ class LocalRollCalls:
         emit: Emit,
         owners: Owners,
         undecided: Collection[bytes],
-        answer: Callable[[bytes, RollCallAnswer | RollCallProgress], None],
+        answer: Callable[[bytes, BorrowerPollAnswer | BorrowerPollProgress], None],
     ) -> None:
         self._view = view
         self._emit = emit
@@ -199,12 +201,14 @@ class LocalRollCalls:
         self.questions: dict[int, Question] = {}
         self._number = 0
 
-    def on_question(self, caller: bytes, message: RollCall) -> None:
-        """Keeps the caller's oldest question, so that new ones cannot starve it, and its newest."""
-        for number in [x for x, each in self.questions.items() if each.caller == caller][1:]:
+    def on_question(self, requester: bytes, message: BorrowerPoll) -> None:
+        """Keeps the requester's oldest question, so that new ones cannot starve it, and its newest."""
+        for number in [x for x, each in self.questions.items() if each.requester == requester][1:]:
             del self.questions[number]
         self._number += 1
-        question = self.questions[self._number] = Question(caller, message, RollCall(self._number, message.owners), {})
+        question = self.questions[self._number] = Question(
+            requester, message, BorrowerPoll(self._number, message.owners), {}
+        )
         for worker_id, job_id in self._view.processes().items():
             if not self._owners.is_pending(worker_id):  # else its successor is asked
                 self._ask(question, worker_id, job_id)
@@ -218,7 +222,7 @@ class LocalRollCalls:
         question.silent[worker_id] = job_id
         self._emit(ToProcess(worker_id, question.passed_on))
 
-    def on_process_answer(self, worker_id: bytes, message: RollCallAnswer) -> None:
+    def on_process_answer(self, worker_id: bytes, message: BorrowerPollAnswer) -> None:
         if (question := self.questions.get(message.number)) is not None:
             question.silent.pop(worker_id, None)
 
@@ -227,12 +231,14 @@ class LocalRollCalls:
             question.silent.pop(worker_id, None)
 
     def on_node_death(self, node_id: bytes) -> None:
-        self.questions = {x: each for x, each in self.questions.items() if each.caller != node_id}
+        self.questions = {x: each for x, each in self.questions.items() if each.requester != node_id}
 
     def _report(self, number: int) -> None:
         if (question := self.questions.get(number)) is not None:
             question.reported = set(question.silent.values())
-            self._answer(question.caller, RollCallProgress(question.asked.number, tuple(sorted(question.reported))))
+            self._answer(
+                question.requester, BorrowerPollProgress(question.asked.number, tuple(sorted(question.reported)))
+            )
 
     def review(self) -> None:
         """Answers what can be answered. Call it after each event."""
@@ -241,6 +247,8 @@ class LocalRollCalls:
             if is_settled and not question.silent:
                 del self.questions[number]
                 self._emit(ReportObjects(question.asked.owners.keys()))
-                self._answer(question.caller, RollCallAnswer(question.asked.number, tuple(sorted(self._owners.heirs))))
+                self._answer(
+                    question.requester, BorrowerPollAnswer(question.asked.number, tuple(sorted(self._owners.new_hosts)))
+                )
             elif question.reported and question.reported != set(question.silent.values()):
                 self._report(number)

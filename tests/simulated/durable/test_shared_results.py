@@ -147,7 +147,9 @@ def test_only_results_that_both_sides_hold_are_recorded(cluster):
     assert get(data.run.remote(recorded_tasks)) == 2
     del given
     get(data.run.remote(lambda self: self.kept.clear()))
-    wait_until(lambda: not get(data.run.remote(lambda self: len(get_core().escapes.recorded))), 10, "they are freed")
+    wait_until(
+        lambda: not get(data.run.remote(lambda self: len(get_core().shared_references.recorded))), 10, "they are freed"
+    )
 
 
 @simulated(nodes=0)

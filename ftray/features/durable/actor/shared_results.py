@@ -5,8 +5,8 @@ other processes. If the next incarnation submitted it too, they would disagree o
 kept at their owner, and get a record like those of `used_results.py`, which `earlier_results.py` reads.
 
 Rules
-- Owner recovery decides what has escaped. That includes the tasks behind a reference, and the references in a value.
-- The record is in the commit of the method that has let the reference escape. A task to whose results the log does not
+- Owner recovery decides what is shared. That includes the tasks behind a reference, and the references in a value.
+- The record is in the commit of the method that has shared the reference. A task to whose results the log does not
   refer needs none until it does.
 - A call of an ordinary actor that allows retries gets no record, because it must keep its order with the other calls.
 """
@@ -26,7 +26,7 @@ from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.state import Runtime
 
 
-class EscapedResults:
+class SharedResults:
     def __init__(
         self,
         runtime: Runtime,
@@ -45,12 +45,12 @@ class EscapedResults:
         self._tracked = tracked
         self._outgoing = outgoing
         self.results: dict[bytes, Refs] = {}
-        """All results of each escaped task, until the log has its end."""
+        """All results of each shared task, until the log has its end."""
         self._new: dict[bytes, None] = {}
-        """The escaped tasks that `record` has yet to look at."""
+        """The shared tasks that `record` has yet to look at."""
         self._kept: set[bytes] = set()
 
-    def on_escaped(self, task_id: bytes) -> None:
+    def on_shared(self, task_id: bytes) -> None:
         call = self._outgoing.calls.get(task_id)
         tracked = self._tracked.tasks.get(task_id)
         if call is None or call.ended or tracked is None or task_id in self.results:

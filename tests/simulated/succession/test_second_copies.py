@@ -8,7 +8,7 @@ import pytest
 from support.simulation import simulated
 
 import ftray
-from ftray.owner.shell.objects.copies import SPARE_WAIT_MS
+from ftray.owner.shell.objects.copies import SECOND_COPY_WAIT_MS
 
 LARGE = 200_000
 TIMEOUT_S = 60.0
@@ -25,7 +25,7 @@ def warnings_of(cluster):
     return [line for line in cluster.world.sim.log if "has no second copy" in line]
 
 
-@pytest.mark.parametrize(("outage_s", "warnings"), [(0.5, 0), (SPARE_WAIT_MS / 1000 + 3, 1)])
+@pytest.mark.parametrize(("outage_s", "warnings"), [(0.5, 0), (SECOND_COPY_WAIT_MS / 1000 + 3, 1)])
 @simulated(nodes=0)
 def test_a_second_copy_that_is_late_is_reported_once_and_made_later(cluster, outage_s, warnings):
     node = cluster.add_node(0, resources={"far": 1})
@@ -49,5 +49,5 @@ def test_a_second_copy_that_is_late_is_reported_once_and_made_later(cluster, out
 def test_a_single_node_does_not_warn_of_missing_copies(cluster):
     maker = Maker.options(resources={}).remote()
     assert ftray.get(ftray.get(maker.make.remote(), timeout=TIMEOUT_S), timeout=TIMEOUT_S) == [bytes(LARGE)] * 2
-    time.sleep(2 * SPARE_WAIT_MS / 1000)
+    time.sleep(2 * SECOND_COPY_WAIT_MS / 1000)
     assert warnings_of(cluster) == []

@@ -1,8 +1,8 @@
-"""Sends the records of escaped objects to the raylet, and delays each escape until they are held.
+"""Sends the records of shared objects to the raylet, and delays the sharing of each reference until they are held.
 
-Role: shell around `succession/logic/escape_log.py` and `batches.py`. Methods run under the runtime's lock unless noted.
+Role: shell around `succession/logic/record_log.py` and `batches.py`. Methods run under the runtime's lock unless noted.
 
-| escape | what waits |
+| what is shared | what waits |
 | --- | --- |
 | a returned or yielded reference | the reply or item |
 | a reference inside an argument, in a worker | the call of `remote` |
@@ -29,7 +29,7 @@ from ftray.base.wire.messages import PeerHello, Ref
 from ftray.base.wire.owner_messages import RecordObjects, RecordsHeld
 from ftray.features.durable.caller.receipts import Receipts
 from ftray.features.succession.logic.batches import REVIEW_MS, Batches
-from ftray.features.succession.logic.escape_log import EscapeLog
+from ftray.features.succession.logic.record_log import RecordLog
 from ftray.owner.features import Feature, Resume
 from ftray.owner.lineage.comparison import Digests
 from ftray.owner.references.objects import IN_STORE, PENDING
@@ -47,24 +47,24 @@ EXIT_WAIT_S = 2.0
 tasks in these records until it ends. That costs memory, and changes no result."""
 
 
-class Escapes(Feature):
-    """Implements the log's `Owner`. `keepers` are the borrowers that are durable actors."""
+class SharedReferences(Feature):
+    """Implements the log's `Owner`. `durable_borrowers` are the borrowers that are durable actors."""
 
-    def __init__(self, owner: Owner, keepers: Container[bytes], receipts: Receipts) -> None:
+    def __init__(self, owner: Owner, durable_borrowers: Container[bytes], receipts: Receipts) -> None:
         self._runtime = runtime = owner.runtime
         self._raylet = raylet = owner.raylet
         self._functions = owner.functions
         self._reconstruction = reconstruction = owner.reconstruction
         self._copies = owner.objects.copies
         self._irreplaceable = owner.objects.irreplaceable
-        self._keepers = keepers
+        self._durable_borrowers = durable_borrowers
         self._receipts = receipts
         self._actors = owner.actors.calls
         self._adopted = owner.actors.creation.adopted
         self.unfinished: Callable[[bytes], TaskRecord | None] = runtime.state.tasks.unfinished
         self.delivered_digests: Callable[[bytes], Digests] = owner.task_manager.delivered_digests
         self._uses = reconstruction.uses
-        self._log = EscapeLog(runtime.table, reconstruction.lineage, self._uses, self)
+        self._log = RecordLog(runtime.table, reconstruction.lineage, self._uses, self)
         self.batches = Batches(self._log, runtime.entries, lambda: reconstruction.enabled)
         self.recorded = self._log.objects
         self.watched = self.recorded.keys()
@@ -85,7 +85,7 @@ class Escapes(Feature):
         connected = self._raylet.registered.message is not None and self._raylet.link is not None
         return connected and not self._runtime.config.owner_fate_sharing and not self._runtime.is_leaving
 
-    # --- escapes -----------------------------------------------------------------------------------------------------
+    # --- sharing -----------------------------------------------------------------------------------------------------
 
     def holds_back_references(self, object_ids: Iterable[bytes], resume: Resume) -> bool:
         """Records the owned ones among these objects. False if they would survive a crash now."""
@@ -364,7 +364,7 @@ class Escapes(Feature):
                     batches.on_backlog()
         while batches.uncopied:
             object_id = batches.uncopied.pop()
-            self._copies.add_spares((object_id,), partial(self._on_copied, object_id))
+            self._copies.add_second_copies((object_id,), partial(self._on_copied, object_id))
 
     def _on_held(self, message: RecordsHeld) -> None:
         self.batches.on_held(message.number)
@@ -401,11 +401,13 @@ class Escapes(Feature):
 
     def _is_irreplaceable(self, object_id: bytes) -> bool:
         is_cut = self._copies.of(object_id) is not None and self._reconstruction.lineage.of(object_id) is None
-        is_in_durable_log = bool(self.keepers_of(self._runtime.entries[object_id]))  # A rerun might change it.
+        is_in_durable_log = bool(
+            self.durable_borrowers_of(self._runtime.entries[object_id])
+        )  # A rerun might change it.
         return is_cut or is_in_durable_log or object_id in self._irreplaceable
 
-    def keepers_of(self, entry: Entry) -> tuple[bytes, ...]:
-        return tuple(sorted(x for x in entry.borrowers or () if x in self._keepers))
+    def durable_borrowers_of(self, entry: Entry) -> tuple[bytes, ...]:
+        return tuple(sorted(x for x in entry.borrowers or () if x in self._durable_borrowers))
 
     def on_recorded(self, object_id: bytes, entry: Entry) -> None:
         self._reconstruction.watch_lineage()
@@ -413,6 +415,6 @@ class Escapes(Feature):
             self._pending.add(object_id)
             entry.waiters = [*(entry.waiters or ()), self]
             if self._receipts.outbox is not None:
-                self._receipts.outbox.on_escaped(object_id[:TASK_ID_BYTES])
+                self._receipts.outbox.on_shared(object_id[:TASK_ID_BYTES])
         elif entry.state is IN_STORE and (object_id[16:] == PUT_INDEX or self._is_irreplaceable(object_id)):
             self.batches.need_copy(object_id)

@@ -9,9 +9,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.base.ids import PUT_INDEX, return_id
-from ftray.features.succession.logic.escape_log import EscapeLog
 from ftray.features.succession.logic.rebuilding import Rebuilding
 from ftray.features.succession.logic.record_format import FUNCTION, encode_record, read_records, repair, restore_objects
+from ftray.features.succession.logic.record_log import RecordLog
 from ftray.owner.lineage.references import LineageReferences
 from ftray.owner.lineage.table import ALL_RETURNS, Lineage
 from ftray.owner.lineage.uses import Uses
@@ -35,13 +35,13 @@ class Records(RuleBasedStateMachine):
         self.states = ObjectTable(self.table.entries)
         self.lineage = Lineage(1 << 30)
         self.references = LineageReferences(self.lineage, self.table, lambda object_id: None, self)
-        self.log = EscapeLog(self.table, self.lineage, Uses(self.table.entries, self.lineage), self)
+        self.log = RecordLog(self.table, self.lineage, Uses(self.table.entries, self.lineage), self)
         self.references.is_watched = True
         self.cls = TaskDispatcher(TaskTable(), 8, 8, 1000.0, 1000.0).class_for("shape", {"CPU": 1.0}, "f")
         self.numbers = itertools.count(1)
         self.held = []
         self.tasks = {}
-        self.escaped = set()
+        self.shared = set()
         self.stored = {}
 
     def on_lineage_changed(self, task_id, released):
@@ -70,7 +70,7 @@ class Records(RuleBasedStateMachine):
     def copies_of(self, object_id):
         return 0
 
-    def keepers_of(self, entry):
+    def durable_borrowers_of(self, entry):
         return ()
 
     def on_recorded(self, object_id, entry):
@@ -88,7 +88,7 @@ class Records(RuleBasedStateMachine):
         while effects := self.table.take_effects():
             for effect in effects:
                 if isinstance(effect, Freed | Forgot):
-                    self.escaped.discard(effect.object_id)
+                    self.shared.discard(effect.object_id)
                     if effect.object_id in self.log.objects:
                         self.log.on_freed(effect.object_id)
                     self.references.forget(self.lineage.freed(effect.object_id))
@@ -128,16 +128,16 @@ class Records(RuleBasedStateMachine):
                 self.states.resolve(object_id, entry, Location(NODE, 9) if outcome == "large" else object_id)
             self.log.update(object_id)
             self.send(review=False)
-            self.escaped_objects_can_be_rebuilt()
+            self.shared_objects_can_be_rebuilt()
             if outcome == "large":
                 self.references.remember(task, [object_id], ALL_RETURNS)
         self.table.remove_submitted(task.pinned_ids)
         self.send()
 
     @rule(positions=picks)
-    def escape(self, positions):
+    def share(self, positions):
         owned = [x for x in self.some(positions) if self.table.entries[x].owner is None]
-        self.escaped.update(owned)
+        self.shared.update(owned)
         self.log.add(owned)
         self.send()
 
@@ -151,7 +151,7 @@ class Records(RuleBasedStateMachine):
     # --- the model ---
 
     @invariant()
-    def escaped_objects_can_be_rebuilt(self):
+    def shared_objects_can_be_rebuilt(self):
         records = read_records(encode_record(self.stored))
         repair(records, OWNER, False, SKIPPED)
         table = ReferenceTable(OWNER)
@@ -183,7 +183,7 @@ class Records(RuleBasedStateMachine):
                     assert tasks[task_id].pinned_ids == running.pinned_ids
                 check_task(task_id)
 
-        for object_id in self.escaped:
+        for object_id in self.shared:
             check(object_id)
 
     def teardown(self):

@@ -1,4 +1,4 @@
-"""Answers a roll call: makes this process known to the successors of crashed owners.
+"""Answers a borrower poll: makes this process known to the successors of crashed owners.
 
 Role: shell, under the runtime's lock. The process drops its links to the crashed process, registers all that it
 borrows again, and tells the successor what it has lent. It answers when the registrations are acknowledged.
@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
-from ftray.base.wire.owner_messages import LenderReport, RollCall, RollCallAnswer
+from ftray.base.wire.owner_messages import BorrowerPoll, BorrowerPollAnswer, LenderReport
 from ftray.base.wire.reactor import Link
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.shell.rpc.peers import Peers
@@ -30,7 +30,7 @@ class Callers(Protocol):
         Returns the objects that the crashed process may have covered."""
 
 
-class RollCallAnswers:
+class BorrowerPollAnswers:
     """`channels_to(worker_id)` returns this process's task channels to a worker. `callers()` is None in a driver.
     `received` are the values that replies have carried."""
 
@@ -51,11 +51,11 @@ class RollCallAnswers:
         self._channels_to = channels_to
         self._callers = callers
         self._received = received
-        self._unanswered: deque[RollCall] = deque()
+        self._unanswered: deque[BorrowerPoll] = deque()
         self._registering: list[bytes] = []
-        raylet.router.register(RollCall, self._on_roll_call)
+        raylet.router.register(BorrowerPoll, self._on_borrower_poll)
 
-    def _on_roll_call(self, message: RollCall) -> None:
+    def _on_borrower_poll(self, message: BorrowerPoll) -> None:
         if self._peers.absent:
             return  # its successor is asked
         for owner, (endpoint, generation) in message.owners.items():
@@ -88,5 +88,5 @@ class RollCallAnswers:
         if runtime.table.await_registration(self._registering, self._advance):
             self._registering = []
             while self._unanswered:
-                self._raylet.send(RollCallAnswer(self._unanswered.popleft().number))
+                self._raylet.send(BorrowerPollAnswer(self._unanswered.popleft().number))
         runtime.flush()

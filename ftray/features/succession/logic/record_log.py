@@ -1,6 +1,6 @@
 """Decides which records a running owner writes ahead, so that a successor can restore it after a crash.
 
-Role: pure. An object *escapes* when a reference to it leaves its owner. From then until it is freed it has a record,
+Role: pure. An object is *shared* when a reference to it leaves its owner. From then until it is freed it has a record,
 and so has all that it depends on: the objects inside it, its unfinished task or its lineage, and their arguments.
 `record_format.py` has the keys and the records.
 
@@ -56,12 +56,12 @@ class Owner(Protocol):
     def function(self, function_id: bytes) -> bytes | None: ...
     def packed_error(self, error: object) -> bytes: ...
     def copies_of(self, object_id: bytes) -> int: ...
-    def keepers_of(self, entry: Entry) -> tuple[bytes, ...]: ...
+    def durable_borrowers_of(self, entry: Entry) -> tuple[bytes, ...]: ...
     def on_recorded(self, object_id: bytes, entry: Entry) -> None:
         """An owned object that is pending or stored has got a new record."""
 
 
-class EscapeLog:
+class RecordLog:
     """The keys that one owner has recorded, and the changes that it has yet to send."""
 
     def __init__(self, table: ReferenceTable, lineage: Lineage, uses: Uses, owner: Owner) -> None:
@@ -204,7 +204,7 @@ class EscapeLog:
                 record.contains = entry.contains
                 left += entry.contains
             if entry.borrowers:
-                record.borrowers = owner.keepers_of(entry)
+                record.borrowers = owner.durable_borrowers_of(entry)
             record.is_child = owner.is_child(object_id)
             if record.borrowers or record.is_child:
                 self._kept.add(object_id)

@@ -1,4 +1,4 @@
-"""An escape is released when its records are held and its second copies exist: not sooner, and not later."""
+"""A reference may be shared when its records are held and its second copies exist: not sooner, and not later."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.plugins.hypothesis_profiles import sequences
 
 from ftray.base.ids import PUT_INDEX
 from ftray.features.succession.logic.batches import Batches
-from ftray.features.succession.logic.escape_log import EscapeLog
+from ftray.features.succession.logic.record_log import RecordLog
 from ftray.features.succession.logic.records import Records
 from ftray.owner.lineage.table import Lineage
 from ftray.owner.lineage.uses import Uses
@@ -22,14 +22,14 @@ from ftray.owner.references.table import ReferenceTable
 picks = st.lists(st.integers(0, 50), max_size=2)
 
 
-class Escapes(RuleBasedStateMachine):
-    """Does the work of `succession/worker/escapes.py`. Batches and copies complete at any time."""
+class Sharing(RuleBasedStateMachine):
+    """Does the work of `succession/worker/shared_references.py`. Batches and copies complete at any time."""
 
     def __init__(self):
         super().__init__()
         self.table = ReferenceTable(b"o" * 16)
         self.states = ObjectTable(self.table.entries)
-        self.log = EscapeLog(self.table, Lineage(0), Uses({}, Lineage(0)), self)
+        self.log = RecordLog(self.table, Lineage(0), Uses({}, Lineage(0)), self)
         self.batches = Batches(self.log, self.table.entries, lambda: self.has_peers)
         self.numbers = itertools.count(1)
         self.contents = {}
@@ -100,7 +100,7 @@ class Escapes(RuleBasedStateMachine):
             self.large.add(object_id)
 
     @rule(first=st.integers(0, 50), more=picks)
-    def escape(self, first, more):
+    def share(self, first, more):
         object_ids = self.some([first, *more])
         number = next(self.numbers)
         self.waiting[number] = set().union(*(self.contents[x] for x in object_ids))
@@ -130,7 +130,7 @@ class Escapes(RuleBasedStateMachine):
         self.carry_out()
 
     @invariant()
-    def no_escape_waits_for_the_copies_of_others(self):
+    def no_reference_waits_for_the_copies_of_others(self):
         assert self.in_flight or all(needed & set(self.copying) for needed in self.waiting.values())
 
     def teardown(self):
@@ -141,15 +141,15 @@ class Escapes(RuleBasedStateMachine):
         assert not self.waiting
 
 
-TestEscapes = Escapes.TestCase
-TestEscapes.settings = sequences()
+TestSharing = Sharing.TestCase
+TestSharing.settings = sequences()
 
 
-def test_a_second_escape_of_a_held_put_waits_for_its_copy_too():
-    owner = Escapes()
+def test_sharing_a_held_put_again_waits_for_its_copy_too():
+    owner = Sharing()
     owner.start(has_peers=True)
-    owner.escape(0, [])
+    owner.share(0, [])
     owner.hold()
-    owner.escape(0, [])
+    owner.share(0, [])
     assert len(owner.waiting) == 2
     owner.teardown()
