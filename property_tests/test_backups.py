@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.effects import queued
 
-from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.effects import CancelAttempt, Push
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
@@ -16,6 +15,7 @@ from ftray.owner.tasks.retries import Retries
 from ftray.owner.tasks.speculation import Backups
 from ftray.owner.tasks.states import ENDED, QUEUED
 from ftray.owner.tasks.table import TaskTable
+from tests.support.audits.tasks import check_tasks
 
 NODES = [b"a", b"b", b"c"]
 

@@ -14,12 +14,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from support.effects import take, take_changes
 from support.plugins.hypothesis_profiles import sequences
 
-from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.effects import Push, Recall, Unstarted
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED, QUEUED, SENT
 from ftray.owner.tasks.table import TaskTable
+from tests.support.audits.tasks import check_tasks
 
 WANT_MAX = 6
 

@@ -20,6 +20,7 @@ from ftray.owner.references.table import Forgot, Freed, ReferenceTable
 from ftray.owner.tasks.dispatch import TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.table import TaskTable
+from tests.support.audits.references import check_references
 
 OWNER = b"o" * 16
 LENDER = b"l" * 16
@@ -157,7 +158,7 @@ class Records(RuleBasedStateMachine):
         table = ReferenceTable(OWNER)
         restore_objects(table, states := ObjectTable(table.entries), records)
         Rebuilding(table, states, crashed=True, killed=False)
-        table.check()
+        check_references(table)
         tasks = records.tasks
 
         def check_task(task_id):

@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.effects import take, take_changes
 
-from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.effects import Push, Recall
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED
 from ftray.owner.tasks.table import TaskTable
 from ftray.raylet.scheduling.leases import Grant, LeaseScheduler
+from tests.support.audits.tasks import check_tasks
 
 TOTAL = {"CPU": 3.0, "memory": 1000.0}
 

@@ -46,11 +46,7 @@ def in_driver() -> list[str]:
         core.runtime.process_releases()
         core.runtime.flush()
         # Objects pickled out of band are pinned permanently and are not leaks.
-        entries = [
-            row.object_id.hex()
-            for row in core.runtime.table.snapshot()
-            if not core.runtime.entries[row.object_id].pinned
-        ]
+        entries = [object_id.hex() for object_id, entry in core.runtime.entries.items() if not entry.pinned]
         pins = len(core.objects.pins)
         unfinished = core.submitter.table.waiting
     found = []

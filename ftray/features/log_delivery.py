@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from functools import partial
 
-from ftray.features.core import core_or_none
+from ftray.owner.shell.runtime.state import current
 
 LOGGERS = ("ftray.worker", "ftray.wire", "ftray.gcs", "ftray.durable", "ftray.checkpoints", "ftray.durable.replication")
 """The loggers that are used under the runtime's lock."""
@@ -32,15 +32,15 @@ def uninstall() -> None:
 
 
 def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
-    core = core_or_none()
-    locked = core is not None and core.runtime.lock._is_owned()  # type: ignore[attr-defined]
-    if core is None or not locked or core.runtime.closed or all(_are_streams(logger)):
+    runtime = current.runtime
+    locked = runtime is not None and runtime.lock._is_owned()  # type: ignore[attr-defined]
+    if runtime is None or not locked or runtime.closed or all(_are_streams(logger)):
         _deliver(logger, record)
         return
     # the arguments may change
     record.msg = record.getMessage()
     record.args = None
-    core.callbacks.submit(partial(_deliver, logger, record))
+    runtime.shell.defer(partial(_deliver, logger, record))
 
 
 def _are_streams(logger: logging.Logger | None) -> Iterator[bool]:

@@ -287,17 +287,14 @@ def run_driver(
 def entries_left() -> dict[str, Any]:
     """References that this process's table still has (those pickled out of band are pinned for good, and left out)."""
     from ftray.features.core import get_core
+    from tests.support.audits.references import held_entries
 
     core = get_core()
     gc.collect()
     with core.runtime.lock:
         core.runtime.process_releases()
         core.runtime.flush()
-        return {
-            row.object_id.hex(): row
-            for row in core.runtime.table.snapshot()
-            if not core.runtime.entries[row.object_id].pinned
-        }
+        return held_entries(core.runtime.table)
 
 
 def held() -> dict[str, Any]:

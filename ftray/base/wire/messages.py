@@ -266,7 +266,7 @@ class DeathCauseReply(Message, tag=46):
 
 
 class LivenessReply(Message, tag=87):
-    """`state` is a state from `owner/references/failure_detector.py`; `why` is the cause of death."""
+    """`state` is a state from `base/wire/failure_detector.py`; `why` is the cause of death."""
 
     worker_id: bytes
     state: int

@@ -41,7 +41,6 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 
 from ftray.owner.effects import Effect, Effects
-from ftray.owner.references.audit import audit, rows
 from ftray.owner.references.objects import INLINE
 from ftray.owner.references.types import (
     COVERED,
@@ -59,7 +58,6 @@ from ftray.owner.references.types import (
     PinAtOwner,
     RemoveBorrower,
     ReviewLineage,
-    Row,
     TaskMayReply,
     Token,
     ToOwner,
@@ -69,7 +67,7 @@ from ftray.owner.references.types import (
 
 __all__ = [
     "AckReturns", "AddBorrower", "BorrowLost", "COVERED", "Effect", "Entry", "Forgot", "Freed", "LOST", "PinAtOwner",
-    "REGISTERED", "REGISTERING", "RemoveBorrower", "Row", "TaskMayReply", "Token", "is_held",
+    "REGISTERED", "REGISTERING", "RemoveBorrower", "TaskMayReply", "Token", "is_held",
 ]  # fmt: skip
 """Re-exported names."""
 
@@ -496,13 +494,6 @@ class ReferenceTable:
             self._borrowed_from.setdefault(entry.owner, set()).add(object_id)
         for borrower in sorted(entry.borrowers or ()):
             self.borrowed_by.setdefault(borrower, set()).add(object_id)
-
-    def check(self) -> None:
-        """Raises AssertionError, with the reason, if the table is inconsistent. Takes linear time."""
-        audit(self.entries, self._tasks, self.handoffs, self._handoffs_to, self.borrowed_by, self._borrowed_from)
-
-    def snapshot(self) -> list[Row]:
-        return rows(self.entries)
 
     # Internals
 

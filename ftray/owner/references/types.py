@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -20,7 +20,6 @@ COVERED: Final = 0
 REGISTERING: Final = 1
 REGISTERED: Final = 2
 LOST: Final = 3
-REGISTRATION_NAMES: Final = ("covered", "registering", "registered", "lost")
 
 
 class Entry(msgspec.Struct, gc=False, eq=False):
@@ -142,13 +141,23 @@ class Wait(msgspec.Struct, eq=False):
     remaining: int = 0
 
 
-class Row(NamedTuple):
-    """An entry, for reports of leaks. For an object owned here, `owner` is None and `registration` is empty."""
-
-    object_id: bytes
-    owner: bytes | None
-    registration: str
-    reasons: tuple[str, ...]
+def reasons(entry: Entry) -> tuple[str, ...]:
+    """The reasons that keep an entry alive, for display."""
+    counted = (
+        (entry.local, "local reference", "local references"),
+        (entry.submitted, "argument of an unfinished task", "unfinished tasks have it as an argument"),
+        (entry.contained, "contained in a live object", "live objects contain it"),
+        (entry.handoffs, "in a reply not yet acknowledged", "replies with it are not yet acknowledged"),
+        (entry.covering, "covers a registration under way", "registrations under way rely on it"),
+        (len(entry.borrowers or ()), "borrowed by a process", "processes borrow it"),
+        (len(entry.guards or ()), "argument of a running task", "running tasks have it as an argument"),
+    )
+    found = [one if count == 1 else f"{count} {many}" for count, one, many in counted if count]
+    if entry.pinned:
+        found.append("pinned for good: serialised out of band")
+    if not found:
+        found.append("waits for the answer of its owner")
+    return tuple(found)
 
 
 def is_held(entry: Entry) -> bool:

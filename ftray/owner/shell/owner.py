@@ -353,6 +353,9 @@ class Owner:
 
     # --- the rest of `Shell` ------------------------------------------------------------------------------------------
 
+    def defer(self, work: Callable[[], object]) -> None:
+        self.callbacks.submit(work)
+
     def describe(self, object_id: bytes) -> str:
         return self._reasons.of_object(object_id)
 

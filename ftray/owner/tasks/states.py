@@ -1,8 +1,7 @@
 """The states of a task or actor call in its owner, and the legal changes between them.
 
-Role: pure. `TaskTable.move` is the only code that changes a state, and `tasks/audit.py` checks that each task is where
-its state says. A concurrent attempt (`tasks/speculation.py`) has a record of its own, which passes through the same
-states.
+Role: pure. `TaskTable.move` is the only code that changes a state, and tests check that each task is where its state
+says. A concurrent attempt (`speculation.py`) has a record of its own, which passes through the same states.
 
 Use the module's constants, and compare with `is`: reading a member from the enum class costs 50 ns in Python 3.11.
 """

@@ -31,6 +31,7 @@ import msgspec
 
 from ftray.base.ids import short
 from ftray.base.wire.domains import domain_of
+from ftray.base.wire.failure_detector import pause_ms
 from ftray.base.wire.handshake import ROLE_RAYLET
 from ftray.base.wire.messages import Message, encode
 from ftray.base.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
@@ -41,7 +42,6 @@ from ftray.base.wire.router import Router
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
-from ftray.owner.references.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from msgspec.structs import asdict
 
 from ftray.base.wire import messages as m
+from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.fence_messages import FenceLease, LeaseFenced
 from ftray.base.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
 from ftray.base.wire.owner_messages import OwnersDecided
@@ -24,7 +25,6 @@ from ftray.base.wire.store_messages import ObjectsPrefetched
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
-from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
+from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
 from ftray.base.wire.reactor import Reactor
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.successors import Owners

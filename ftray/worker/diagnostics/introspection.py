@@ -20,9 +20,9 @@ from ftray.base.wire import process_queries as q
 from ftray.base.wire.queries import Handlers
 from ftray.base.wire.task_reports import ProcessTasks
 from ftray.base.wire.text import shown
-from ftray.owner.references.audit import reasons
 from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.owner.references.table import Entry
+from ftray.owner.references.types import reasons
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime

@@ -18,7 +18,6 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.operations.node.features import NodeFeatures
 from ftray.owner.references.types import REGISTERED
-from ftray.owner.tasks.audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import features_of
@@ -26,6 +25,8 @@ from ftray.sim.kernel.processes import Machine, Process
 from property_tests.searches.cluster.layout import ScenarioCluster
 from property_tests.validators.durable_calls import check_calls
 from property_tests.validators.object_store import check_table
+from tests.support.audits.references import check_references, held_entries
+from tests.support.audits.tasks import check_tasks
 
 UNUSED_LEASES_MAX = 500
 
@@ -122,7 +123,7 @@ def inconsistent_tables(cluster: ScenarioCluster) -> Iterator[str]:
     nodes = [(host.name, node) for host in cluster.hosts if (node := host.running) is not None]
     audits: list[tuple[object, Any, Callable[[], None]]] = [
         *(
-            (process, core.runtime.lock, core.runtime.table.check)
+            (process, core.runtime.lock, partial(check_references, core.runtime.table))
             for process, core in cluster.cores()
             if core.runtime.entries
         ),
@@ -198,7 +199,7 @@ def leaks(cluster: ScenarioCluster) -> Iterator[str]:
 
 
 def _held_by(core: Core) -> Iterator[str]:
-    if rows := [row for row in core.runtime.table.snapshot() if not core.runtime.entries[row.object_id].pinned]:
+    if rows := list(held_entries(core.runtime.table).items()):
         yield f"references ({len(rows)}, among them {rows[0]})"
     if pins := len(core.objects.pins) + len(core.objects.idle_pins):
         yield f"pins ({pins})"

@@ -20,6 +20,7 @@ from ftray.owner.references.objects import FAILED, IN_STORE, PENDING, Location, 
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.references.types import Freed, ReviewLineage
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
+from tests.support.audits.references import check_references
 
 HOME = b"home"
 """The owner's node, which never fails."""
@@ -243,7 +244,7 @@ class World:
     # --- checks ------------------------------------------------------------------------------------------------------
 
     def check(self):
-        self.table.check()
+        check_references(self.table)
         for task in self.tasks.values():
             assert all(x in self.entries for _, x in task.deps), "an argument of an unfinished task was freed"
         searched = {object_id_of(x) for search in self.searches for x in search.value_ids}

@@ -43,6 +43,7 @@ from ftray.owner.references.table import (
     RemoveBorrower,
     TaskMayReply,
 )
+from tests.support.audits.references import check_references, held_entries
 
 Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")
@@ -252,7 +253,7 @@ class World:
             if not process.alive:
                 continue
             if self.audit:
-                process.table.check()
+                check_references(process.table)
             for ref, count in Counter(process.held()).items():
                 entry = process.table.entries.get(ref)
                 if entry is None or entry.local != count:
@@ -533,7 +534,7 @@ class World:
                 if process.submitted or process.fetching or process.ended:
                     self.fail(f"process {at} waits for ever")
                 if table.entries or table._tasks or table.handoffs or table._handoffs_to:
-                    rows = [(row.object_id, *row.reasons) for row in table.snapshot()]
+                    rows = held_entries(table)
                     self.fail(f"process {at} keeps {rows}, {table._tasks}, {table.handoffs}")
                 if table.borrowed_by or table._borrowed_from:
                     self.fail(f"process {at} keeps an index entry")

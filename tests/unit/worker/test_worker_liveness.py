@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.messages import CheckLiveness, LivenessReply
-from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.owner.shell.rpc.liveness import Liveness
 
 PEER = b"p" * 16

@@ -1,6 +1,6 @@
 """Connections to other drivers and workers, retried until the peer dies, and death notifications.
 
-Role: shell around `owner/references/failure_detector.py`, which decides. All outgoing links to other processes are
+Role: shell around `base/wire/failure_detector.py`, which decides. All outgoing links to other processes are
 dialled here. A failed dial is retried while the peer lives, and its messages stay queued. A component that loses an
 open link calls `lost`. If the peer is dead, links still dialling are closed.
 
@@ -14,11 +14,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ftray.base import system
-from ftray.base.wire.handshake import ROLE_TASK
-from ftray.base.wire.messages import CheckLiveness, LivenessReply
-from ftray.base.wire.process_endpoints import ProcessEndpoint, parse_process_endpoint
-from ftray.base.wire.reactor import Handler, Link
-from ftray.owner.references.failure_detector import (
+from ftray.base.wire.failure_detector import (
     Died,
     FailureDetector,
     ProcessStatus,
@@ -27,6 +23,10 @@ from ftray.owner.references.failure_detector import (
     WatchGcs,
     pause_ms,
 )
+from ftray.base.wire.handshake import ROLE_TASK
+from ftray.base.wire.messages import CheckLiveness, LivenessReply
+from ftray.base.wire.process_endpoints import ProcessEndpoint, parse_process_endpoint
+from ftray.base.wire.reactor import Handler, Link
 from ftray.owner.shell.rpc.gcs_access import GcsAccess
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime

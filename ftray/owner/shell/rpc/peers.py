@@ -17,6 +17,7 @@ import msgspec
 from ftray.base import system
 from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire import messages as m
+from ftray.base.wire.failure_detector import ProcessStatus
 from ftray.base.wire.handshake import ROLE_PEER
 from ftray.base.wire.messages import Message
 from ftray.base.wire.owner_messages import LenderReport
@@ -26,7 +27,6 @@ from ftray.base.wire.process_endpoints import parse_process_endpoint
 from ftray.base.wire.reactor import Link
 from ftray.base.wire.router import Router
 from ftray.exceptions import ProtocolError
-from ftray.owner.references.failure_detector import ProcessStatus
 from ftray.owner.references.outbox import Outbox
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.shell.runtime.state import Runtime

@@ -41,6 +41,9 @@ class Shell(Protocol):
     def run_effects(self) -> None:
         """Carries out the queued effects. Inside an effect, it leaves them to the running loop."""
 
+    def defer(self, work: Callable[[], object]) -> None:
+        """Runs `work` in a callback thread, outside the lock."""
+
     def describe(self, object_id: bytes) -> str:
         """Says why an object is not ready."""
 

@@ -17,6 +17,7 @@ from ftray.owner.lineage.uses import Uses
 from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.references.types import REGISTERING, AckReturns
+from tests.support.audits.references import check_references
 
 FATES = {b"lives": Need.SURE, b"ends": Need.OPEN, b"gone": Need.NONE}
 BOX, KEPT, DROPPED = (name.ljust(20) for name in (b"box", b"kept", b"dropped"))
@@ -50,7 +51,7 @@ def successor_of(table: ReferenceTable) -> ReferenceTable:
     records = final_records(objects, lineage, Uses(table.entries, lineage), {}, {}, Exit(table.handoffs))
     successor = ReferenceTable(table.worker_id)
     restore_objects(successor, ObjectTable(successor.entries), read_records(encode_record(records)))
-    successor.check()
+    check_references(successor)
     return successor
 
 

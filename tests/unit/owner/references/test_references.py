@@ -25,7 +25,8 @@ from ftray.owner.references.table import (
     TaskMayReply,
     is_held,
 )
-from ftray.owner.references.types import FreedValues
+from ftray.owner.references.types import FreedValues, reasons
+from tests.support.audits.references import check_references
 
 ME = b"me"
 OWNER = b"owner"
@@ -43,7 +44,7 @@ def table() -> ReferenceTable:
 
 def effects(table: ReferenceTable) -> list[Effect]:
     """The table's effects; it must be consistent at this point."""
-    table.check()
+    check_references(table)
     return table.take_effects()
 
 
@@ -496,7 +497,7 @@ def test_a_pinned_object_is_never_freed(table: ReferenceTable) -> None:
     assert table.pin_forever(A)
     table.remove_local(A)
     assert effects(table) == []
-    assert table.snapshot()[0].reasons == ("pinned for good: serialised out of band",)
+    assert reasons(table.entries[A]) == ("pinned for good: serialised out of band",)
 
 
 def test_a_borrower_has_the_owner_pin(table: ReferenceTable) -> None:
@@ -508,34 +509,31 @@ def test_a_borrower_has_the_owner_pin(table: ReferenceTable) -> None:
     assert effects(table) == [PinAtOwner(OWNER, AT_OWNER, [A]), AddBorrower(OWNER, AT_OWNER, [A])]
 
 
-def test_snapshot_lists_the_reasons_that_keep_an_object_alive(table: ReferenceTable) -> None:
+def test_an_entry_lists_the_reasons_that_keep_it_alive(table: ReferenceTable) -> None:
     table.add_owned(A)
     table.add_local(A)
     table.borrower_added(A, OTHER)
     table.add_borrowed(B, OWNER, AT_OWNER).local += 1
     table.register(B)
     table.remove_local(B)
-    mine, borrowed = table.snapshot()
-    assert (mine.object_id, mine.owner, mine.registration) == (A, None, "")
-    assert mine.reasons == ("2 local references", "borrowed by a process")
-    assert (borrowed.owner, borrowed.registration) == (OWNER, "registering")
-    assert borrowed.reasons == ("waits for the answer of its owner",)
+    assert reasons(table.entries[A]) == ("2 local references", "borrowed by a process")
+    assert reasons(table.entries[B]) == ("waits for the answer of its owner",)
 
 
 def test_check_finds_a_wrong_count(table: ReferenceTable) -> None:
     entry = table.add_owned(A)
     entry.contained = 1
     with pytest.raises(AssertionError, match="a count differs"):
-        table.check()
+        check_references(table)
     entry.contained = entry.local = 0
     with pytest.raises(AssertionError, match="not freed"):
-        table.check()
+        check_references(table)
 
 
 def test_check_finds_an_entry_missing_in_an_index(table: ReferenceTable) -> None:
     table.add_owned(A).borrowers = {OTHER}
     with pytest.raises(AssertionError, match="index of borrowers"):
-        table.check()
+        check_references(table)
 
 
 @pytest.mark.parametrize("hold", ["", "local", "submitted", "contained", "handoffs", "covering", "pinned", "borrowers"])

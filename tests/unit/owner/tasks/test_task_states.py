@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from ftray.owner.tasks.actor_calls import ActorCalls
-from ftray.owner.tasks.audit import check_tasks
 from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED, NEW, PAUSED, QUEUED, SENT, TRANSITIONS, WAITING, TaskState
 from ftray.owner.tasks.table import IllegalMoveError, TaskTable
+from tests.support.audits.tasks import check_tasks
 
 
 def reachable(state):

@@ -1,6 +1,6 @@
 """Checks that each task of an owner is where its state says, and nowhere else.
 
-Role: pure. The simulator and the property tests call it between two steps of the owner. It takes linear time.
+Searches and property tests call it between two steps of the owner. It takes linear time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Validates a reference table and reports its contents.
-
-`audit` and `rows` scan the whole `ReferenceTable`, so neither is for a fast path. Tests and the simulator run `audit`
-after each step; `ftray memory` uses `reasons`.
-"""
+"""Recomputes the counts and indexes of a reference table. Tests and searches do that after each step."""
 
 from __future__ import annotations
 
@@ -10,7 +6,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-from ftray.owner.references.types import COVERED, REGISTERING, REGISTRATION_NAMES, Entry, Row, Token, Wait, is_held
+from ftray.owner.references.table import ReferenceTable
+from ftray.owner.references.types import COVERED, REGISTERING, Entry, Token, Wait, is_held, reasons
 
 
 def _require(condition: bool, object_id: bytes, problem: str) -> None:
@@ -18,24 +15,19 @@ def _require(condition: bool, object_id: bytes, problem: str) -> None:
         raise AssertionError(f"object {object_id.hex()}: {problem}")
 
 
-def audit(
-    entries: Mapping[bytes, Entry],
-    tasks: Mapping[Token, Mapping[bytes, Entry] | None],
-    handoffs: Mapping[Token, tuple[bytes, Sequence[bytes]]],
-    handoffs_to: Mapping[bytes, AbstractSet[Token]],
-    borrowed_by: Mapping[bytes, AbstractSet[bytes]],
-    borrowed_from: Mapping[bytes, AbstractSet[bytes]],
-) -> None:
-    """Recomputes every count and index. Raises AssertionError at the first difference."""
+def check_references(table: ReferenceTable) -> None:
+    """Raises AssertionError at the first difference. Takes linear time."""
+    entries, handoffs = table.entries, table.handoffs
+    borrowed_by, borrowed_from = table.borrowed_by, table._borrowed_from
     _audit_counts(entries, handoffs)
-    _audit_handoff_index(handoffs, handoffs_to)
+    _audit_handoff_index(handoffs, table._handoffs_to)
     for object_id, entry in entries.items():
         if entry.owner is None:
             _audit_owned(object_id, entry, borrowed_by)
         else:
             _audit_borrowed(object_id, entry, borrowed_from.get(entry.owner, frozenset()))
     _audit_borrowing_indexes(entries, borrowed_by, borrowed_from)
-    _audit_guards(entries, tasks)
+    _audit_guards(entries, table._tasks)
 
 
 def _audit_counts(entries: Mapping[bytes, Entry], handoffs: Mapping[Token, tuple[bytes, Sequence[bytes]]]) -> None:
@@ -117,28 +109,6 @@ def _audit_guards(entries: Mapping[bytes, Entry], tasks: Mapping[Token, Mapping[
             _require(token in (entries[object_id].guards or ()), object_id, f"lacks its guard {token!r}")
 
 
-def reasons(entry: Entry) -> tuple[str, ...]:
-    """The reasons that keep an entry alive, for display."""
-    counted = (
-        (entry.local, "local reference", "local references"),
-        (entry.submitted, "argument of an unfinished task", "unfinished tasks have it as an argument"),
-        (entry.contained, "contained in a live object", "live objects contain it"),
-        (entry.handoffs, "in a reply not yet acknowledged", "replies with it are not yet acknowledged"),
-        (entry.covering, "covers a registration under way", "registrations under way rely on it"),
-        (len(entry.borrowers or ()), "borrowed by a process", "processes borrow it"),
-        (len(entry.guards or ()), "argument of a running task", "running tasks have it as an argument"),
-    )
-    found = [one if count == 1 else f"{count} {many}" for count, one, many in counted if count]
-    if entry.pinned:
-        found.append("pinned for good: serialised out of band")
-    if not found:
-        found.append("waits for the answer of its owner")
-    return tuple(found)
-
-
-def rows(entries: Mapping[bytes, Entry]) -> list[Row]:
-    """A row for each entry, in creation order."""
-    return [
-        Row(object_id, entry.owner, REGISTRATION_NAMES[entry.registration] if entry.owner else "", reasons(entry))
-        for object_id, entry in entries.items()
-    ]
+def held_entries(table: ReferenceTable) -> dict[str, tuple[str, ...]]:
+    """Why each object is still in the table, by its id. Objects that were pickled out of band are pinned for good."""
+    return {object_id.hex(): reasons(entry) for object_id, entry in table.entries.items() if not entry.pinned}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.owner.references.failure_detector import (
+from ftray.base.wire.failure_detector import (
     DEAD_MAX,
     REFUSALS_MAX,
     Died,
