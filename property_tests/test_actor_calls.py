@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from support.plugins.hypothesis_profiles import sequences
 
 from ftray.base.wire.task_messages import TaskOptions
-from ftray.owner.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
+from ftray.owner.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, PermitState
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import QUEUED, SENT, WAITING
 from ftray.owner.tasks.table import TaskTable
@@ -139,9 +139,9 @@ class ActorCallsMachine(RuleBasedStateMachine):
         went = []
         if self.calls.charges is not None:
             self.calls.refund(self.calls.charges, lambda task_id: True)
-        while (task := self.calls.take()) is not None or self.calls.turn is TurnState.WANTED:
+        while (task := self.calls.take()) is not None or self.calls.permit is PermitState.WANTED:
             if task is None:
-                self.calls.on_turn_answered(1)
+                self.calls.on_permit_answered(1)
             else:
                 went.append(task.task_id)
         before = len(self.twin.flight)

@@ -132,7 +132,7 @@ class Cancelling(RuleBasedStateMachine):
     @rule(data=st.data())
     def spare(self, data: Any) -> None:
         ending = sorted(number for number, lease in self.dispatcher.leases.items() if lease.ending)
-        self.dispatcher.spare_worker(self.dispatcher.leases[data.draw(st.sampled_from(ending))])
+        self.dispatcher.keep_worker(self.dispatcher.leases[data.draw(st.sampled_from(ending))])
         self.push()
 
     @rule(linger=st.integers(0, 2))

@@ -1,4 +1,4 @@
-"""The keeper's value and the owner's turns, under parts that are delayed and repeated; and the rate of losses."""
+"""The holder's value and the owner's tickets, under parts that are delayed and repeated; and the rate of losses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_value_is_whole_and_never_replaced_by_an_earlier_one(counts, data):
 
 
 @given(st.lists(st.tuples(st.sampled_from([NO_KEY, b"a", b"b\n"]), st.binary(min_size=1), st.binary(max_size=2))))
-def test_the_keepers_bytes_give_the_last_value_of_each_key(saves):
+def test_the_holders_bytes_give_the_last_value_of_each_key(saves):
     values = Values()
     kept = b""
     expected = {}

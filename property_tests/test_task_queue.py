@@ -24,7 +24,7 @@ class Queue(RuleBasedStateMachine):
         self.queue = ClassQueue(1, {}, "f")
         self.places = {}
         self.numbers = count(1)
-        self.wave = 0
+        self.tier = 0
 
     def teardown(self):
         task_queue.STALE_KEPT = self.kept
@@ -35,15 +35,15 @@ class Queue(RuleBasedStateMachine):
     def pick(self, number):
         return self.expected()[number % len(self.places)]
 
-    @rule(priority=st.sampled_from([0.0, 0.0, -1.0, 2.5]), wave=st.integers(0, 3), first=st.booleans())
-    def add(self, priority, wave, first):
+    @rule(priority=st.sampled_from([0.0, 0.0, -1.0, 2.5]), tier=st.integers(0, 3), first=st.booleans())
+    def add(self, priority, tier, first):
         task = TaskRecord(b"t", FUNCTION, 1, 0, TaskOptions(priority=priority), cls=self.queue, state=QUEUED)
-        if first or self.queue.irregular or (priority, wave) != task_queue.PLAIN:
-            self.queue.add(task, (priority, wave), first)
+        if first or self.queue.irregular or (priority, tier) != task_queue.PLAIN:
+            self.queue.add(task, (priority, tier), first)
         else:
             self.queue.queue.append(task)
-        self.places[task] = priority, wave, next(self.numbers) * (1 if first else -1)
-        self.wave = max(self.wave, wave)
+        self.places[task] = priority, tier, next(self.numbers) * (1 if first else -1)
+        self.tier = max(self.tier, tier)
 
     @precondition(lambda self: self.places)
     @rule()
@@ -59,9 +59,9 @@ class Queue(RuleBasedStateMachine):
     @rule(number=st.integers(0, 20))
     def promote(self, number):
         task = self.pick(number)
-        self.wave = self.wave + 1
-        self.places[task] = task.options.priority, self.wave, -next(self.numbers)
-        self.queue.promote(task, (task.options.priority, self.wave))
+        self.tier = self.tier + 1
+        self.places[task] = task.options.priority, self.tier, -next(self.numbers)
+        self.queue.promote(task, (task.options.priority, self.tier))
 
     @precondition(lambda self: self.places)
     @rule(number=st.integers(0, 20))

@@ -1,7 +1,7 @@
 """`save_progress` and `load_progress`: values that one attempt of a call leaves for the next.
 
 Role: shell, in the task's worker. An attempt fetches the values of a call once (`progress_client.py`), and then loads
-from its own copy. So it reads what it has saved even if the keeper had no room, or another attempt saves too.
+from its own copy. So it reads what it has saved even if the holder had no room, or another attempt saves too.
 
 A value's bytes are a line of JSON and then its pickle. The line names the classes which the value has by value, so that
 a later run can substitute its own, and the place in the code that has loaded without a key.
@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.api.calls.progress_client import KeeperClient, KeeperError, LocalClient
+from ftray.api.calls.progress_client import HolderClient, HolderError, LocalClient
 from ftray.api.entry import running_core
 from ftray.base import system
 from ftray.base.serialization.codec import deserialize, dump_inband, serialize
@@ -52,7 +52,7 @@ class _CallProgress:
     """The progress of one user call in this attempt."""
 
     def __init__(self, core: Core, context: TaskContext, call: str) -> None:
-        kind = LocalClient if core.execution is None else KeeperClient
+        kind = LocalClient if core.execution is None else HolderClient
         self.client = kind(core, context, call)
         self.reader = ""
         """The place of this attempt's only load without a key, or `_SEVERAL`."""
@@ -61,7 +61,7 @@ class _CallProgress:
         self.values = Values()
         try:
             self.values = self.client.fetch()
-        except KeeperError as error:
+        except HolderError as error:
             self.warn("unreadable", f"the saved progress cannot be read, so the call starts again: {error}")
 
     def warn(self, topic: str, text: str) -> None:
@@ -88,7 +88,7 @@ def save_progress(value: Any, *, key: str | None = None) -> None:
         progress.values.set(name, data)
         try:
             progress.client.send(progress.values, name)
-        except KeeperError as error:
+        except HolderError as error:
             progress.warn(
                 f"unsafe {_place_of(sys._getframe(1))}",
                 f"the progress could not be saved safely: {error}. The task continues, but a retry would repeat the "

@@ -41,12 +41,11 @@ from ftray.exceptions import (
     TlsError,
 )
 from ftray.features import core as core_module
-from ftray.features import log_delivery
 from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core
 from ftray.owner.shell.objects.error_reports import RAY_VARIABLE
 from ftray.owner.shell.rpc import import_paths
-from ftray.owner.shell.runtime import fork_guard, interrupts
+from ftray.owner.shell.runtime import fork_guard, interrupts, log_delivery
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.flushing import flush_before_exit
 from ftray.owner.shell.runtime.waiting import block

@@ -115,7 +115,7 @@ class JobLink(msgspec.Struct, frozen=True):
         )
         with core.runtime.lock:
             core.leases.entrypoint_resources = self.resources
-            core.progress_keeper.job_may_restart = self.may_restart
+            core.progress_holder.job_may_restart = self.may_restart
             core.gcs.command(
                 KvPut(JOB_SUBMISSIONS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give
             )

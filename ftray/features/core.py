@@ -17,7 +17,7 @@ from ftray.exceptions import LocalRayletDiedError
 from ftray.features.durable.caller.calls_to_parked import CallsToParked
 from ftray.features.durable.caller.keeping import DurableBorrowers
 from ftray.features.durable.caller.receipts import Receipts
-from ftray.features.progress.service import ProgressKeeper, ProgressTurns
+from ftray.features.progress.service import ProgressHolder, ProgressTickets
 from ftray.features.succession.worker.borrower_poll import BorrowerPollAnswers, Callers
 from ftray.features.succession.worker.shared_references import SharedReferences
 from ftray.owner.shell.objects.repeats import RepeatedArguments
@@ -68,8 +68,8 @@ class Core(Owner):
         self.arguments = RepeatedArguments(self.objects)
         tasks = self.task_manager
         peers = self.peers
-        self.progress_keeper = ProgressKeeper(runtime, peers, self.objects, self.callbacks)
-        self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper, self._checkpoint_of)
+        self.progress_holder = ProgressHolder(runtime, peers, self.objects, self.callbacks)
+        self.progress_tickets = ProgressTickets(runtime, peers, tasks, self.progress_holder, self._checkpoint_of)
         self.receipts = Receipts(runtime, self.actors)
         self.durable_borrowers = DurableBorrowers(runtime, gcs, peers, self._on_review)
         self.shared_references = SharedReferences(self, self.durable_borrowers, self.receipts)
@@ -83,7 +83,7 @@ class Core(Owner):
             self.shared_references.received,
         )
         parked = CallsToParked(runtime, tasks)
-        for feature in (self.progress_keeper, self.progress_turns, self.receipts, parked, self.shared_references):
+        for feature in (self.progress_holder, self.progress_tickets, self.receipts, parked, self.shared_references):
             runtime.features.attach(feature)
 
     @property
@@ -145,7 +145,7 @@ class Core(Owner):
             self.execution.receiver.reactor.abandon()
 
     def stop_loop(self) -> None:
-        self.progress_keeper.close()
+        self.progress_holder.close()
         super().stop_loop()
 
 

@@ -11,11 +11,11 @@ from functools import partial
 
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation, BecomeSuccessor, ExitWorker
-from ftray.features import log_delivery
 from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core, set_core
 from ftray.features.durable.caller.keeping import KeptReferences
 from ftray.features.succession.worker.crashed_callers import CrashedCallers
+from ftray.owner.shell.runtime import log_delivery
 from ftray.owner.shell.runtime.start import WorkerStart
 from ftray.store.private_maps import libc
 from ftray.worker import main

@@ -67,7 +67,7 @@ class OwnerState:
         """Makes the decisions that wait until an event is over: which tasks go first, and which may leave the
         throttle."""
         if self.policy.order.lacking:
-            self.policy.order.pursue()
+            self.policy.order.promote_lacking()
         if self.dispatcher.backpressure.held:
             self.dispatcher.release_throttled()
 

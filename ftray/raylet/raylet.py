@@ -375,7 +375,7 @@ class Raylet:
         local.register(m.FindCopies, pulls.find)
         local.register(ReadSlices, self.slices.on_request)
         local.register(TasksThrottled, Client.on_throttled)
-        local.register(ReplicateObjects, pulls.fetch_spares)
+        local.register(ReplicateObjects, pulls.fetch_second_copies)
         local.register(PrefetchObjects, self.prefetches.on_request)
         local.register(m.ObjectsMovedAck, self.relay.on_move_seen)
         local.register(m.CheckLiveness, relay.on_check_liveness)

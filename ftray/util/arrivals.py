@@ -37,7 +37,7 @@ class Arrivals:
         self.waiters: list[Waiter] = []
 
     @property
-    def is_fed(self) -> bool:
+    def has_input(self) -> bool:
         """Whether backpressure may hold the tasks whose results are pending here."""
         return self._paces_producers and (bool(self.arrived) or not self.waiters)
 

@@ -21,8 +21,8 @@ from ftray.owner.shell.owner import Owner
 from ftray.store.scoreboard import Scoreboard
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
+from ftray.worker.actor_host.permits import PermitService
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
-from ftray.worker.actor_host.turns import TurnKeeper
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.attempt_reports import AttemptReports
@@ -185,7 +185,7 @@ class Execution(Feature):
             peers,
             scoreboard,
         )
-        TurnKeeper(runtime, state, receiver, replies, peers)
+        PermitService(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(

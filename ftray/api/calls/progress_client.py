@@ -1,4 +1,4 @@
-"""Sends the progress of one call to its keeper, and fetches what an earlier attempt has sent.
+"""Sends the progress of one call to its holder, and fetches what an earlier attempt has sent.
 
 Role: shell, in the task's worker; the methods block. `wire/progress_queries.py` has the protocol.
 """
@@ -20,12 +20,12 @@ from ftray.base.wire.progress_queries import (
     STALE_BASE,
     LoadProgress,
     Part,
-    PoolTurn,
-    ProgressTurn,
+    PoolTicket,
+    ProgressTicket,
     ProgressWarning,
     Rank,
     SaveProgress,
-    Turn,
+    Ticket,
 )
 from ftray.exceptions import ProgressError
 from ftray.features.core import Core
@@ -37,15 +37,15 @@ from ftray.owner.shell.runtime.waiting import Answer, block
 
 Address = tuple[bytes, str]
 POOL_PAUSES_S = (0.001, 0.01, 0.1, 1.0, 4.0)
-"""A pool records a batch just after it has sent it, so the batch may ask for its first turn too early."""
+"""A pool records a batch just after it has sent it, so the batch may ask for its first ticket too early."""
 LOST_AT_RESTART = (
     "The task {} saves progress that a restart of the job would lose, because only the driver keeps it. To keep it "
     "for a restart, give the task checkpoint=True, and the job a checkpoint_dir that all machines share"
 )
 
 
-class KeeperError(Exception):
-    """The keeper does not take or give the progress. The message says why."""
+class HolderError(Exception):
+    """The holder does not take or give the progress. The message says why."""
 
 
 class _Process:
@@ -69,7 +69,7 @@ class LocalClient:
         if not context.actor_id:  # A pool's worker cannot die here.
             task_id = context.task_id
             with core.runtime.lock:
-                core.progress_turns.on_end[task_id] = lambda failed: _process.local.pop(task_id, None)
+                core.progress_tickets.on_end[task_id] = lambda failed: _process.local.pop(task_id, None)
                 self._values = _process.local.setdefault(task_id, {}).setdefault(call, self._values)
 
     def fetch(self) -> Values:
@@ -79,10 +79,10 @@ class LocalClient:
         pass
 
     def warn(self, topic: str, text: str) -> None:
-        self._core.progress_keeper.warn(topic, text)
+        self._core.progress_holder.warn(topic, text)
 
 
-class KeeperClient:
+class HolderClient:
     """`fetch` is called once, before any `send`."""
 
     def __init__(self, core: Core, context: TaskContext, call: str) -> None:
@@ -99,91 +99,91 @@ class KeeperClient:
         self._task_name = context.function_name
         self._warns_of_restart = False
         self._base: Rank = ()
-        """The rank of the last save, if the keeper has taken it."""
+        """The rank of the last save, if the holder has taken it."""
 
     def fetch(self) -> Values:
-        """The values of earlier attempts. Raises KeeperError."""
+        """The values of earlier attempts. Raises HolderError."""
         while (values := self._try_fetch()) is None:
             pass
         return values
 
     def _try_fetch(self) -> Values | None:
-        """Fetches the saved values. Returns None if the keeper has ended, or the values have changed meanwhile."""
-        keeper = self._keeper()
-        turn = self._turn(keeper, saves=False)
+        """Fetches the saved values. Returns None if the holder has ended, or the values have changed meanwhile."""
+        holder = self._holder()
+        ticket = self._ticket(holder, saves=False)
         for pause_s in POOL_PAUSES_S if self._is_in_pool else ():
-            if turn is None:
+            if ticket is None:
                 system.sleep(pause_s)
-                turn = self._turn(keeper, saves=False)
-        if (first := self._part(keeper, turn, 0)) is None:
+                ticket = self._ticket(holder, saves=False)
+        if (first := self._part(holder, ticket, 0)) is None:
             return None
         if not self._arguments.match(first.arguments):
             return Values()
         data = bytearray(first.data)
         for index in range(1, first.count):
-            part = self._part(keeper, turn, index)
+            part = self._part(holder, ticket, index)
             if part is None or (part.rank, part.count) != (first.rank, first.count):
                 return None
             data += part.data
         values = Values.decode(data)
         is_of_earlier_run = not first.rank
-        if data and turn is not None and turn.checkpoint is not None:
+        if data and ticket is not None and ticket.checkpoint is not None:
             # Only jobs with checkpoints import their modules.
             from ftray.api.checkpoints.progress_evidence import may_continue
 
-            if not may_continue(self._core, turn.checkpoint[0], values.basis, is_of_earlier_run):
+            if not may_continue(self._core, ticket.checkpoint[0], values.basis, is_of_earlier_run):
                 return Values()
         elif is_of_earlier_run:
             return Values()
         return values
 
-    def _part(self, keeper: Address, turn: Turn | None, index: int) -> Part | None:
-        """Fetches one part of the saved values. Returns None if the keeper has ended."""
-        query = LoadProgress(self._id(turn), self._owner, index, turn.checkpoint if turn else None, self._call)
-        if (answer := self._ask_keeper(keeper, query)) is None:
+    def _part(self, holder: Address, ticket: Ticket | None, index: int) -> Part | None:
+        """Fetches one part of the saved values. Returns None if the holder has ended."""
+        query = LoadProgress(self._id(ticket), self._owner, index, ticket.checkpoint if ticket else None, self._call)
+        if (answer := self._ask_holder(holder, query)) is None:
             return None
         part = msgspec.msgpack.decode(answer, type=Part)
         self._warns_of_restart = part.job_may_restart
         if part.error:
-            raise KeeperError(part.error)
+            raise HolderError(part.error)
         return part
 
     def send(self, values: Values, key: bytes) -> None:
-        """Makes the values safe, of which `key` has changed since the last call. Raises KeeperError."""
+        """Makes the values safe, of which `key` has changed since the last call. Raises HolderError."""
         while not self._try_send(values, key):
             pass
 
     def _try_send(self, values: Values, key: bytes) -> bool:
         base = self._base
         self._base = ()  # If this save is not completed, the next one sends all keys.
-        keeper = self._keeper()
+        holder = self._holder()
         digest = crc32(values.by_key[key], crc32(self._call.encode() + key)) if self._attempt else 0
-        if (turn := self._turn(keeper, saves=True, digest=digest)) is None:
+        if (ticket := self._ticket(holder, saves=True, digest=digest)) is None:
             return True
         if self._core.checkpoints is not None:
             from ftray.api.checkpoints.progress_evidence import commit_basis
 
-            values.basis = commit_basis(self._core, turn.checkpoint[0] if turn.checkpoint else None)
-        if turn.checkpoint is None and self._warns_of_restart:
+            values.basis = commit_basis(self._core, ticket.checkpoint[0] if ticket.checkpoint else None)
+        if ticket.checkpoint is None and self._warns_of_restart:
             self._warns_of_restart = False
             self.warn(f"{self._task_name} restart", LOST_AT_RESTART.format(self._task_name))
         chunks = values.encode_change(key) if base else None
         if chunks is None:
             base = ()
             chunks = values.encode()
-        rank = (*turn.rank, next(_process.serials))
+        rank = (*ticket.rank, next(_process.serials))
         size_bytes = sum(map(len, chunks))
         count = -(-size_bytes // PART_BYTES)
         for index, part in enumerate(in_parts(chunks, PART_BYTES)):
             query = SaveProgress(
-                self._id(turn), self._owner, rank, index, count, part, turn.checkpoint, self._call, base, size_bytes,
+                self._id(ticket), self._owner, rank, index, count, part, ticket.checkpoint, self._call, base, size_bytes,
                 self._arguments.digests(),
             )  # fmt: skip
-            answer = self._ask_keeper(keeper, query)
+            answer = self._ask_holder(holder, query)
             if answer is None or answer == STALE_BASE:
                 return False
             if answer:
-                raise KeeperError(
+                raise HolderError(
                     f"the driver's node cannot store {size_bytes:,} bytes, because {answer.decode()}. Save less, or "
                     "give that node more disk space (see also the setting spill_bytes_max)"
                 )
@@ -191,31 +191,31 @@ class KeeperClient:
         return True
 
     def warn(self, topic: str, text: str) -> None:
-        self._ask(self._keeper(), ProgressWarning(topic, text))
+        self._ask(self._holder(), ProgressWarning(topic, text))
 
-    def _id(self, turn: Turn | None) -> bytes:
-        return turn.batch_id if turn is not None and turn.batch_id else self._task_id
+    def _id(self, ticket: Ticket | None) -> bytes:
+        return ticket.batch_id if ticket is not None and ticket.batch_id else self._task_id
 
-    def _turn(self, keeper: Address, saves: bool, digest: int = 0) -> Turn | None:
+    def _ticket(self, holder: Address, saves: bool, digest: int = 0) -> Ticket | None:
         if self._is_in_pool:
-            answer = self._ask(self._owner, PoolTurn(self._task_id, keeper, self._pool_position))
+            answer = self._ask(self._owner, PoolTicket(self._task_id, holder, self._pool_position))
         else:
-            answer = self._ask(self._owner, ProgressTurn(self._task_id, self._attempt, keeper, saves, digest))
-        return msgspec.msgpack.decode(answer, type=Turn) if answer else None
+            answer = self._ask(self._owner, ProgressTicket(self._task_id, self._attempt, holder, saves, digest))
+        return msgspec.msgpack.decode(answer, type=Ticket) if answer else None
 
-    def _keeper(self) -> Address:
+    def _holder(self) -> Address:
         return self._owner if self._is_owned_by_driver else _driver(self._core) or self._owner
 
-    def _ask_keeper(self, keeper: Address, query: PeerQuery) -> bytes | None:
-        """Sends a query to the keeper. Returns None if the driver has ended, so that the owner is the keeper from now
+    def _ask_holder(self, holder: Address, query: PeerQuery) -> bytes | None:
+        """Sends a query to the holder. Returns None if the driver has ended, so that the owner is the holder from now
         on."""
-        if (answer := self._ask(keeper, query)) is not None:
+        if (answer := self._ask(holder, query)) is not None:
             return answer
         job_id = self._core.runtime.job_id
-        if keeper[0] not in self._core.peers.dead:
-            raise KeeperError("the process that stores the progress did not answer")
-        if _process.drivers.get(job_id) != keeper:
-            raise ProgressError("the progress has no keeper: the task's owner has died")
+        if holder[0] not in self._core.peers.dead:
+            raise HolderError("the process that stores the progress did not answer")
+        if _process.drivers.get(job_id) != holder:
+            raise ProgressError("the progress has no holder: the task's owner has died")
         _process.drivers[job_id] = None
         return None
 

@@ -1,6 +1,6 @@
 """Queries about the progress that a task saves (docs/internals/spot.md).
 
-Role: pure data. A worker asks its task's owner for a turn, and then sends the value to the *keeper*: the job's driver,
+Role: pure data. A worker asks its task's owner for a ticket, and then sends the value to the *holder*: the job's driver,
 or the owner if that has ended.
 """
 
@@ -16,37 +16,37 @@ Rank = tuple[int, ...]
 Checkpoint = tuple[str, bytes]
 """The function and key of a checkpointed call."""
 STALE_BASE = b"stale base"
-"""The answer to a `SaveProgress` whose `base` the keeper does not have."""
+"""The answer to a `SaveProgress` whose `base` the holder does not have."""
 
 
-class ProgressTurn(PeerQuery):
-    """Sent to the task's owner. Answered by a `Turn`, or with nothing if the attempt has been given up or overtaken."""
+class ProgressTicket(PeerQuery):
+    """Sent to the task's owner. Answered by a `Ticket`, or with nothing if the attempt has been given up or overtaken."""
 
-    what = "progress_turn"
+    what = "progress_ticket"
     task_id: bytes
     attempt: int
-    keeper: tuple[bytes, str]
-    """The keeper's id and endpoint."""
+    holder: tuple[bytes, str]
+    """The holder's id and endpoint."""
     saves: bool
     digest: int
     """The hash of the value that a retry saves, which shows whether it has advanced; otherwise 0."""
 
 
-class PoolTurn(PeerQuery):
-    """Works like `ProgressTurn`, from the actor call that runs a batch of a `multiprocessing.Pool`."""
+class PoolTicket(PeerQuery):
+    """Works like `ProgressTicket`, from the actor call that runs a batch of a `multiprocessing.Pool`."""
 
-    what = "pool_turn"
+    what = "pool_ticket"
     task_id: bytes
-    keeper: tuple[bytes, str]
+    holder: tuple[bytes, str]
     position: int
     """The position of the batch among those of the call."""
 
 
-class Turn(Struct, array_like=True):
+class Ticket(Struct, array_like=True):
     rank: Rank
     checkpoint: Checkpoint | None
     batch_id: bytes = b""
-    """For a pool's batch: what all its attempts give the keeper as their `task_id`."""
+    """For a pool's batch: what all its attempts give the holder as their `task_id`."""
 
 
 class SaveProgress(PeerQuery):
@@ -94,7 +94,7 @@ class Part(Struct, array_like=True):
 
 
 class ProgressWarning(PeerQuery):
-    """To the keeper, which logs one text for each topic."""
+    """To the holder, which logs one text for each topic."""
 
     what = "progress_warning"
     topic: str
@@ -107,4 +107,4 @@ class ForgetProgress(PeerQuery):
     what = "forget_progress"
     task_id: bytes
     checkpoint: Checkpoint | None
-    last_turn: Rank
+    last_ticket: Rank

@@ -2,7 +2,7 @@
 
 Role: shell, in the driver. A user call has one file with all its keys, which each save replaces. As with results, a
 file that cannot be read is a miss, and one that cannot be written is no error: the value is still safe while the job
-runs. A file is read a part at a time, so it needs no room at the keeper. Where the storage limits the rate of
+runs. A file is read a part at a time, so it needs no room at the holder. Where the storage limits the rate of
 writes to one file, the file may lag behind the last save by that interval.
 """
 

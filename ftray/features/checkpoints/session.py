@@ -81,7 +81,7 @@ class Checkpoints(Feature):
                 self._service = None if store is None else CheckpointService(runtime.reactor, handoff, store)
                 self.large_values.own = None if store is None else (job, store)
                 self._progress_files = None if store is None else ProgressFiles(store.directory)
-                core.progress_keeper.files = self._progress_files
+                core.progress_holder.files = self._progress_files
                 self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
                 self._first_identities = Identities(runtime, core.objects, handoff, hash_first)
                 if self._service is not None:

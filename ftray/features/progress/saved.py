@@ -1,10 +1,10 @@
-"""Which attempt of a task may save its progress, which saved value counts, and how much a keeper takes.
+"""Which attempt of a task may save its progress, which saved value counts, and how much a holder takes.
 
 Role: pure.
 
 Rules
-- Of the attempts that the owner has not given up, only the newest gets a turn.
-- The keeper takes a value whole or not at all, and only if its rank is the highest so far. So a value that was delayed
+- Of the attempts that the owner has not given up, only the newest gets a ticket.
+- The holder takes a value whole or not at all, and only if its rank is the highest so far. So a value that was delayed
   on its way does not replace one of a later attempt.
 - Nor is it kept if its task has ended meanwhile, since nothing would drop it. A reconstruction has higher ranks.
 """
@@ -31,23 +31,23 @@ def rank_of(attempt: int, running: Iterable[int], last_attempt: int, generation:
 
 
 class Ended:
-    """The latest tasks that have ended, each with the rank of its last turn."""
+    """The latest tasks that have ended, each with the rank of its last ticket."""
 
     def __init__(self) -> None:
-        self._turns: OrderedDict[bytes, Rank] = OrderedDict()
+        self._tickets: OrderedDict[bytes, Rank] = OrderedDict()
 
     def __contains__(self, task_id: bytes) -> bool:
-        return task_id in self._turns
+        return task_id in self._tickets
 
-    def add(self, task_id: bytes, turn: Rank) -> None:
-        self._turns[task_id] = max(turn, self._turns.pop(task_id, ()))
-        if len(self._turns) > ENDED_MAX:
-            self._turns.popitem(last=False)
+    def add(self, task_id: bytes, ticket: Rank) -> None:
+        self._tickets[task_id] = max(ticket, self._tickets.pop(task_id, ()))
+        if len(self._tickets) > ENDED_MAX:
+            self._tickets.popitem(last=False)
 
     def is_late(self, task_id: bytes, rank: Rank) -> bool:
         """Whether a value of this rank was sent before the task ended."""
-        turn = self._turns.get(task_id)
-        return turn is not None and rank[: len(turn)] <= turn
+        ticket = self._tickets.get(task_id)
+        return ticket is not None and rank[: len(ticket)] <= ticket
 
 
 class Saved(Generic[T]):
@@ -85,7 +85,7 @@ class Saved(Generic[T]):
 
 
 class Limits(NamedTuple):
-    """What the keeper's node and process have."""
+    """What the holder's node and process have."""
 
     store_bytes: int
     free_disk_bytes: int = 0
@@ -101,7 +101,7 @@ class Share(NamedTuple):
 class Budget:
     """Progress takes memory up to a quarter of the object store's size, and a quarter of the free disk space.
 
-    The shares that a save replaces do not count against it. Otherwise a full keeper could never take a newer value.
+    The shares that a save replaces do not count against it. Otherwise a full holder could never take a newer value.
     Half of the memory is only for small values, so that large ones do not crowd them out.
     """
 

@@ -1,9 +1,9 @@
-"""The owner's and the keeper's part in the progress of tasks (`wire/progress_queries.py`).
+"""The owner's and the holder's part in the progress of tasks (`wire/progress_queries.py`).
 
-Role: shell around `tasks/progress.py`. A keeper has one value for each user call of a task, and does not look into
+Role: shell around `tasks/progress.py`. A holder has one value for each user call of a task, and does not look into
 it. Its space (`progress_space.py`) and its files may block, so it works in callback threads.
 
-Rejected: the GCS (a model's weights would go through the Raft log); the owner as keeper (it may be on a spot node,
+Rejected: the GCS (a model's weights would go through the Raft log); the owner as holder (it may be on a spot node,
 while the job ends with its driver anyway).
 """
 
@@ -24,11 +24,11 @@ from ftray.base.wire.progress_queries import (
     ForgetProgress,
     LoadProgress,
     Part,
-    PoolTurn,
-    ProgressTurn,
+    PoolTicket,
+    ProgressTicket,
     ProgressWarning,
     SaveProgress,
-    Turn,
+    Ticket,
 )
 from ftray.features.progress.saved import Ended, Rank, Saved, rank_of
 from ftray.features.progress.space import ProgressSpace, Segment, StoredPart
@@ -54,8 +54,8 @@ class ProgressFiles(Protocol):
     def delete(self, checkpoint: Checkpoint, call: str) -> None: ...
 
 
-class ProgressTurns(Feature):
-    """Gives an owner's attempts their turns to save progress. Methods run under the runtime's lock.
+class ProgressTickets(Feature):
+    """Gives an owner's attempts their tickets to save progress. Methods run under the runtime's lock.
     `checkpoint_of(task)` names the task's checkpoint, if it has one."""
 
     def __init__(
@@ -63,20 +63,20 @@ class ProgressTurns(Feature):
         runtime: Runtime,
         peers: Peers,
         tasks: TaskManager,
-        keeper: ProgressKeeper,
+        holder: ProgressHolder,
         checkpoint_of: Callable[[TaskRecord], Checkpoint | None],
     ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._tasks = tasks
-        self._keeper = keeper
+        self._holder = holder
         self._checkpoint_of = checkpoint_of
         self.on_end: dict[bytes, Callable[[bool], object]] = {}
         """The callback for the end of each task that has saved progress. Its argument is whether the task failed."""
         self.watched = self.on_end.keys()
-        self.pools: list[Callable[[PoolTurn], Turn | None]] = []
-        peers.serve(ProgressTurn, self._on_turn)
-        peers.serve(PoolTurn, self._on_pool_turn)
+        self.pools: list[Callable[[PoolTicket], Ticket | None]] = []
+        peers.serve(ProgressTicket, self._on_ticket)
+        peers.serve(PoolTicket, self._on_pool_ticket)
 
     def on_task_ended(self, task: TaskRecord) -> None:
         self._end(task, failed=False)
@@ -91,11 +91,11 @@ class ProgressTurns(Feature):
         if (on_end := self.on_end.pop(task.task_id, None)) is not None:
             on_end(failed)
 
-    def _on_pool_turn(self, peer: PeerHello, query: PoolTurn, reply: Reply) -> None:
-        turns = (pool(query) for pool in self.pools)
-        reply(next((encode(turn) for turn in turns if turn is not None), b""))
+    def _on_pool_ticket(self, peer: PeerHello, query: PoolTicket, reply: Reply) -> None:
+        tickets = (pool(query) for pool in self.pools)
+        reply(next((encode(ticket) for ticket in tickets if ticket is not None), b""))
 
-    def _on_turn(self, peer: PeerHello, query: ProgressTurn, reply: Reply) -> None:
+    def _on_ticket(self, peer: PeerHello, query: ProgressTicket, reply: Reply) -> None:
         tasks = self._tasks
         task = tasks.table.by_id.get(query.task_id)
         generation = self._runtime.generation
@@ -104,12 +104,12 @@ class ProgressTurns(Feature):
             reply(b"")
             return
         checkpoint = self._checkpoint_of(task)
-        self.on_end[task.task_id] = partial(self.forget, task.task_id, query.keeper, checkpoint, rank)
+        self.on_end[task.task_id] = partial(self.forget, task.task_id, query.holder, checkpoint, rank)
         if query.saves:
             tasks.costs.on_progress_saved(task.task_id, self._runtime.reactor.now_ms())
             if task.losses is not None:
                 task.losses.saved_digest = query.digest
-        reply(encode(Turn(rank, checkpoint)))
+        reply(encode(Ticket(rank, checkpoint)))
 
     def _running(self, task: TaskRecord) -> list[int]:
         if (race := self._tasks.backups.races.get(task.task_id)) is not None:
@@ -117,12 +117,12 @@ class ProgressTurns(Feature):
         return [task.attempt] if task.state is SENT else []
 
     def forget(
-        self, task_id: bytes, keeper: tuple[bytes, str], checkpoint: Checkpoint | None, turn: Rank, failed: bool
+        self, task_id: bytes, holder: tuple[bytes, str], checkpoint: Checkpoint | None, ticket: Rank, failed: bool
     ) -> None:
-        query = ForgetProgress(task_id, None if failed else checkpoint, turn)
-        if keeper[0] == self._runtime.worker_id:
-            self._keeper.forget(query)
-        elif not self._runtime.closed and (channel := self._peers.link_to(*keeper)) is not None:
+        query = ForgetProgress(task_id, None if failed else checkpoint, ticket)
+        if holder[0] == self._runtime.worker_id:
+            self._holder.forget(query)
+        elif not self._runtime.closed and (channel := self._peers.link_to(*holder)) is not None:
             self._peers.ask(channel, query, lambda answer: None)
 
 
@@ -184,7 +184,7 @@ class _Slot:
         self.lock = system.Lock()
 
 
-class ProgressKeeper(Feature):
+class ProgressHolder(Feature):
     def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectAccess, callbacks: Callbacks) -> None:
         self._runtime = runtime
         self._peers = peers
@@ -291,7 +291,7 @@ class ProgressKeeper(Feature):
 
     def forget(self, query: ForgetProgress) -> None:
         """Drops the progress of a task that has ended. Call it under the lock."""
-        self._ended.add(query.task_id, query.last_turn)
+        self._ended.add(query.task_id, query.last_ticket)
         slot = self.slots.get(query.task_id)
         # A reconstruction may have saved its own progress meanwhile.
         if slot is not None and self._ended.is_late(query.task_id, slot.newest):

@@ -1,4 +1,4 @@
-"""The values that one call has saved under its keys, and the bytes in which its keeper gets them.
+"""The values that one call has saved under its keys, and the bytes in which its holder gets them.
 
 Role: pure. The bytes always describe all keys at one moment, so a retry never gets a mix of moments. They have one of
 two forms:

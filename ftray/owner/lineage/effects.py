@@ -38,7 +38,7 @@ class SearchCopies(Effect, frozen=True):
 
 
 class CopyToOwner(Effect, frozen=True):
-    """Fetch spare copies to the owner's node, if it has free space."""
+    """Fetch second copies to the owner's node, if it has free space."""
 
     object_ids: tuple[bytes, ...]
 

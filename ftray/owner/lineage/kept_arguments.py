@@ -1,9 +1,9 @@
 """Measures the objects that only the lineage keeps alive: its tasks' arguments, and the objects inside these.
 
-Role: pure. An object's *keepers* are the tasks of the lineage that hold it, and the counted objects that contain it.
+Role: pure. An object's *holders* are the tasks of the lineage that hold it, and the counted objects that contain it.
 
 Rules
-- An object counts once, from the moment when only its keepers hold it, until they have all gone. Before that it is in
+- An object counts once, from the moment when only its holders hold it, until they have all gone. Before that it is in
   `ReferenceTable.watched`, and costs nothing.
 - A borrower cannot know whether the owner's program still holds an object. So a borrowed one counts, but for no more
   than a share of the limit: a large table that all tasks read then leaves room for them, and past batches still go.
@@ -27,7 +27,7 @@ BORROWED_SHARE = 0.25
 
 
 class _Kept(Struct, gc=False):
-    keepers: dict[bytes, int] = {}
+    holders: dict[bytes, int] = {}
     """The ids of tasks and objects, with the number of holds of each."""
     holds: int = 0
     size_bytes: int = 0
@@ -51,24 +51,24 @@ class KeptArguments:
         """The counted objects, oldest first, by the bit length of their size."""
         self.size_bytes = 0
 
-    def add(self, keeper: bytes, object_ids: Iterable[bytes]) -> None:
-        """Records that the task `keeper` keeps these objects. The reference table must count its holds already."""
+    def add(self, holder: bytes, object_ids: Iterable[bytes]) -> None:
+        """Records that the task `holder` keeps these objects. The reference table must count its holds already."""
         for object_id in object_ids:
             if (kept := self._kept.get(object_id)) is None:
                 kept = self._kept[object_id] = _Kept()
                 self._table.watched.add(object_id)
-            kept.keepers[keeper] = kept.keepers.get(keeper, 0) + 1
+            kept.holders[holder] = kept.holders.get(holder, 0) + 1
             kept.holds += 1
 
-    def remove(self, keeper: bytes, object_ids: Iterable[bytes]) -> None:
+    def remove(self, holder: bytes, object_ids: Iterable[bytes]) -> None:
         """Undoes `add`."""
-        left = [(keeper, x) for x in object_ids]
+        left = [(holder, x) for x in object_ids]
         while left:
-            keeper, object_id = left.pop()
+            holder, object_id = left.pop()
             kept = self._kept[object_id]
             kept.holds -= 1
-            if holds := kept.keepers.pop(keeper) - 1:
-                kept.keepers[keeper] = holds
+            if holds := kept.holders.pop(holder) - 1:
+                kept.holders[holder] = holds
             if kept.holds:
                 continue
             del self._kept[object_id]
@@ -82,7 +82,7 @@ class KeptArguments:
                 left += [(object_id, x) for x in kept.contains]
 
     def review(self, object_id: bytes, bytes_max: int) -> None:
-        """Counts an object if only its keepers hold it, and likewise its contents."""
+        """Counts an object if only its holders hold it, and likewise its contents."""
         table = self._table
         left = [object_id]
         while left:
@@ -105,17 +105,17 @@ class KeptArguments:
             self.add(object_id, kept.contains)
             left += kept.contains
 
-    def keepers_of_largest(self) -> list[bytes]:
+    def holders_of_largest(self) -> list[bytes]:
         """The tasks that keep the largest counted object, or the oldest of those that are about as large."""
         largest = next(iter(self._by_size[max(self._by_size)]))
         tasks = []
         left = [largest]
         seen = {largest}
         while left:
-            keeper = left.pop()
-            if (kept := self._kept.get(keeper)) is None:
-                tasks.append(keeper)
+            holder = left.pop()
+            if (kept := self._kept.get(holder)) is None:
+                tasks.append(holder)
             else:
-                left += [x for x in kept.keepers if x not in seen]
-                seen.update(kept.keepers)
+                left += [x for x in kept.holders if x not in seen]
+                seen.update(kept.holders)
         return tasks

@@ -13,7 +13,7 @@ Rules
 - An object on a suspect node is reconstructed *provisionally*: if the node comes back first, or the task fails, the
   object returns to its old location. Actor calls are not repeated for that.
 - An object on a dead node is *stranded*. It is reconstructed when a `get` or a task needs it.
-- A reconstructed object gets a spare copy on the owner's node. Otherwise a job would repeat the same work for ever
+- A reconstructed object gets a second copy on the owner's node. Otherwise a job would repeat the same work for ever
   where nodes live for less time than it takes. For `PRECAUTION_MS` after a loss so does a result that was made from
   several others: in a shuffle, the whole previous stage would run again for it.
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each

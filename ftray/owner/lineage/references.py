@@ -196,9 +196,9 @@ class LineageReferences:
         arguments = self.arguments
         arguments.review(object_id, lineage.bytes_max)
         while lineage.tasks and self._is_over_limit():
-            keepers = arguments.keepers_of_largest() if arguments.size_bytes > lineage.size_bytes else []
+            holders = arguments.holders_of_largest() if arguments.size_bytes > lineage.size_bytes else []
             gone: list[LineageEntry] = []
-            for task_id in keepers or [next(iter(lineage.tasks))]:
+            for task_id in holders or [next(iter(lineage.tasks))]:
                 if (found := lineage.tasks.get(task_id)) is not None:
                     gone += lineage.evict_for_space(found)
             self._forget_evicted(gone)

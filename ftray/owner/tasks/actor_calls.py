@@ -12,9 +12,9 @@ incarnation. Retried calls precede them, in their original order. Once the actor
 pushed, even if its channel is still open: replies from the old process would be useless.
 
 A call gets its retry back if the actor's node shows that it had not started. The other retries with a limit are sent
-one at a time, each in a *turn* that the actor gives (`call_turns.py`), so that a call which crashes it again is the
+one at a time, each with a *permit* from the actor (`actor_host/permits.py`), so that a call which crashes it again is the
 only one in flight. The calls of a concurrent actor take turns only once they are cut off a second time, or for a last
-attempt, because turns cost it its concurrency.
+attempt, because permits cost it its concurrency.
 
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
 calls when the actor restarts (they have had no effect yet).
@@ -44,8 +44,8 @@ _IN_QUEUE = (QUEUED, WAITING)
 """A call in another state has been taken out, and is skipped when it reaches the front."""
 
 
-class TurnState(enum.Enum):
-    """The state of the turn for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at
+class PermitState(enum.Enum):
+    """The state of the permit for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at
     NONE."""
 
     NONE = enum.auto()
@@ -82,7 +82,7 @@ class ActorCalls:
         "actor_id", "cause", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
-        "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call", "charges", "_process",
+        "waiting", "worker_id", "busy_since_s", "cut_off", "permit", "_permit_number", "_permit_call", "charges", "_process",
         "latest_id", "is_detached",
     )  # fmt: skip
 
@@ -143,16 +143,16 @@ class ActorCalls:
         """Whether no handle is left in this process. The record is then still watched for the references in the
         constructor's arguments."""
         self.cut_off: dict[bytes, bool] = {}
-        """The calls that were in flight when a link closed, and whether each needs a turn."""
+        """The calls that were in flight when a link closed, and whether each needs a permit."""
         self.charges: Charges | None = None
         """The calls that have paid for a closed link. None goes to another process until it is known which had
         started."""
         self._process = b"", b""
         """The worker and node that the link leads to."""
-        self.turn = TurnState.NONE
-        self._turn_number = 0
-        self._turn_call = b""
-        """The latest turn, until its end is reported, and the call that has used it."""
+        self.permit = PermitState.NONE
+        self._permit_number = 0
+        self._permit_call = b""
+        """The latest permit, until its end is reported, and the call that has used it."""
 
     @property
     def advances(self) -> bool:
@@ -230,7 +230,7 @@ class ActorCalls:
             state = queue[0].state
             if state is WAITING or (state is QUEUED and queue[0].awaits_commit):
                 return None
-            if self.cut_off and state is QUEUED and not self._use_turn(queue[0]):
+            if self.cut_off and state is QUEUED and not self._use_permit(queue[0]):
                 return None
             task = queue.popleft()
             if state is QUEUED:
@@ -267,78 +267,78 @@ class ActorCalls:
             self.taken_out += 1  # Removing it from the queue would take linear time.
         return True
 
-    # --- turns -------------------------------------------------------------------------------------------------------
+    # --- permits -----------------------------------------------------------------------------------------------------
 
-    def _use_turn(self, task: TaskRecord) -> bool:
+    def _use_permit(self, task: TaskRecord) -> bool:
         """Returns whether the call may be sent now."""
         if self.charges is not None and self.charges.worker_id != self.worker_id:
             return False
         if not self.cut_off.get(task.task_id):
             return True
-        if self.turn is TurnState.GRANTED:
-            self.turn = TurnState.NONE
-            self._turn_call = task.task_id
+        if self.permit is PermitState.GRANTED:
+            self.permit = PermitState.NONE
+            self._permit_call = task.task_id
             return True
-        if self.turn is TurnState.NONE:
-            self.turn = TurnState.WANTED
+        if self.permit is PermitState.NONE:
+            self.permit = PermitState.WANTED
         return False
 
-    def on_turn_asked(self) -> None:
-        self.turn = TurnState.ASKED
+    def on_permit_asked(self) -> None:
+        self.permit = PermitState.ASKED
 
-    def on_turn_answered(self, number: int | None) -> None:
-        """Handles the actor's answer to a request for a turn. None means that this incarnation gives no turns."""
+    def on_permit_answered(self, number: int | None) -> None:
+        """Handles the actor's answer to a request for a permit. None means that this incarnation gives no permits."""
         if number is None:
-            self.turn = TurnState.NONE
+            self.permit = PermitState.NONE
             self.cut_off.clear()
         else:
-            self.turn = TurnState.GRANTED
-            self._turn_number = number
-            self._turn_call = b""
+            self.permit = PermitState.GRANTED
+            self._permit_number = number
+            self._permit_call = b""
 
-    def take_ended_turn(self) -> int:
-        """Returns the number of a turn that is over or unused, or 0. Call it when `take` has no more calls."""
-        if self._turn_call in self.inflight:
+    def take_ended_permit(self) -> int:
+        """Returns the number of a permit that is over or unused, or 0. Call it when `take` has no more calls."""
+        if self._permit_call in self.inflight:
             return 0
-        number, self._turn_number = self._turn_number, 0
-        if self.turn is TurnState.GRANTED:
-            self.turn = TurnState.NONE
-        if self.turn is TurnState.NONE:
+        number, self._permit_number = self._permit_number, 0
+        if self.permit is PermitState.GRANTED:
+            self.permit = PermitState.NONE
+        if self.permit is PermitState.NONE:
             self._forget_finished()
         return number
 
     def _forget_finished(self) -> None:
         while self.cut_off:
-            task_id, needs_turn = self.cut_off.popitem()
+            task_id, needs_permit = self.cut_off.popitem()
             if task_id in self.tasks.by_id:
-                self.cut_off[task_id] = needs_turn
+                self.cut_off[task_id] = needs_permit
                 break
 
     def _note_cut_off(self, retried: list[TaskRecord]) -> None:
-        """Notes calls that were cut off and are retried. Either all take turns or none, since a request for a turn
+        """Notes calls that were cut off and are retried. Either all need permits or none, since a request for a permit
         could overtake the others."""
         limited = [task for task in retried if task.retries_left >= 0]
         if limited:
             is_urgent = any(task.retries_left == 0 or task.task_id in self.cut_off for task in limited)
-            needs_turns = is_urgent or not self.out_of_order or any(self.cut_off.values())
+            needs_permits = is_urgent or not self.out_of_order or any(self.cut_off.values())
             task_ids = [task.task_id for task in retried]
             self.charges = Charges(*self._process, task_ids, self.cut_off.keys() & task_ids)
-            self.cut_off.update(dict.fromkeys(task_ids, needs_turns))
+            self.cut_off.update(dict.fromkeys(task_ids, needs_permits))
 
     def refund(self, charges: Charges, may_have_started: Callable[[bytes], bool]) -> None:
         """Gives the unstarted calls their retries back. A second call for these charges does nothing."""
         if self.charges is charges:
             self.charges = None
-        is_behind_all_turns = True
+        is_behind_all_permits = True
         while charges.task_ids:
             task = self.tasks.by_id.get(charges.task_ids.pop())
             if task is None or task.saved_retries is not None or may_have_started(task.task_id):
-                is_behind_all_turns = False
+                is_behind_all_permits = False
                 continue
             task.refund_node_retry()
             task.unstarted += 1
-            is_behind_all_turns = is_behind_all_turns and task.task_id not in charges.earlier
-            if is_behind_all_turns:
+            is_behind_all_permits = is_behind_all_permits and task.task_id not in charges.earlier
+            if is_behind_all_permits:
                 self.cut_off.pop(task.task_id, None)
 
     # --- connections and restarts ------------------------------------------------------------------------------------
@@ -348,8 +348,8 @@ class ActorCalls:
         self.link = link
         self.live = True
         self._process = self.worker_id, self.node_id
-        self.turn = TurnState.NONE
-        self._turn_call = b""
+        self.permit = PermitState.NONE
+        self._permit_call = b""
         if not reconnected:
             self.ran = ""
 

@@ -5,9 +5,9 @@ its arguments until it ends, and a producer for its expected results. So do resu
 Work is held only if all of this is true:
 - The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
 - Its own pipeline has a real part in that. So other pipelines pass.
-- Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
+- Its consumer has its next input already, or will end sooner than a spill would take.
 - Waiting can save a spill. It cannot if this and all started work lead to one task whose inputs exceed the budget.
-  Once results that no task can read yet fill the stores, a running producer does not make its consumer fed.
+  Once results that no task can read yet fill the stores, a running producer does not count as that input.
 - Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
 A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
@@ -267,7 +267,7 @@ class Backpressure:
             room.rotate(-1)
         return True
 
-    def _is_fed(self, pipeline: Pipeline, producer: TaskRecord | None) -> bool:
+    def _has_input(self, pipeline: Pipeline, producer: TaskRecord | None) -> bool:
         """Whether the consumer loses less by going without this producer, or a source, than a spill would cost."""
         if producer is not None and self._is_needed_first(pipeline, producer):
             return False
@@ -358,7 +358,7 @@ class Backpressure:
 
     def _must_wait(self, task: TaskRecord, pipeline: Pipeline) -> bool:
         is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
-        return is_full and self._is_fed(pipeline, task)
+        return is_full and self._has_input(pipeline, task)
 
     def _enter(self, task: TaskRecord, pipeline: Pipeline, rank: Rank) -> None:
         self.throttled[task] = pipeline
@@ -394,7 +394,7 @@ class Backpressure:
         """Makes the tasks QUEUED that may start now, and lets sources go on. The caller queues the tasks."""
         for task in list(self._rerouted):
             consumer = self.consumers.of_results(task)
-            rank = (task.options.priority, task.wave)
+            rank = (task.options.priority, task.tier)
             if consumer is None:
                 self.take_out(task)
                 self._tasks.move(task, QUEUED)
@@ -424,7 +424,7 @@ class Backpressure:
             is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
             if is_full:
                 is_one_queued = pipeline.released is not None and pipeline.released.state is QUEUED
-                if is_one_queued or self._is_fed(pipeline, task):
+                if is_one_queued or self._has_input(pipeline, task):
                     return
                 task = pipeline.released = self._input_of_next_call(pipeline) or task
                 self._effects.append(_REVIEW)
@@ -466,7 +466,7 @@ class Backpressure:
     def _saturated_pipeline(self, consumer: Consumer) -> Pipeline | None:
         """The consumer's pipeline, if it needs no more results from a source."""
         pipeline = None if consumer.program_reads else self._pipelines.get(consumer)
-        if pipeline is None or not self._is_full(pipeline, 0, SOURCE_SHARE) or not self._is_fed(pipeline, None):
+        if pipeline is None or not self._is_full(pipeline, 0, SOURCE_SHARE) or not self._has_input(pipeline, None):
             return None
         return pipeline
 

@@ -18,7 +18,7 @@ Rules:
 - When a worker is killed on purpose (`ending`), its other tasks are requeued as if never pushed.
 - A task of a `speculative` function is a straggler when it has run for `STRAGGLES` times the function's mean and
   nothing else waits for a lease. It is reported on each tick; `tasks/speculation.py` ignores duplicates.
-- A queue is ordered by priority and wave (`tasks/queue.py`), and a task with large results may be throttled when its
+- A queue is ordered by priority and tier (`tasks/queue.py`), and a task with large results may be throttled when its
   turn comes. `policy.py` decides both.
 - A cancelled task that returns from a lease is reported as `Unstarted`.
 - Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
@@ -460,7 +460,7 @@ class TaskDispatcher:
             self.enqueue(task)
             return
         self.tasks.move(task, QUEUED)
-        cls.add(task, (0.0, task.wave))
+        cls.add(task, (0.0, task.tier))
         self.by_id[cls.class_id] = cls
         siblings.hold(cls)
         self._holding[siblings] = None
@@ -575,8 +575,8 @@ class TaskDispatcher:
             task.cls = self.with_heap(task.cls, max(task.function.heap_bytes, task.heap_bytes))
         cls = task.cls
         self.tasks.move(task, QUEUED)
-        if task.wave or task.options.priority or cls.priority or cls.irregular:
-            cls.add(task, (task.options.priority, task.wave))
+        if task.tier or task.options.priority or cls.priority or cls.irregular:
+            cls.add(task, (task.options.priority, task.tier))
             self._report_priority(cls)
         else:
             cls.queue.append(task)
@@ -606,23 +606,23 @@ class TaskDispatcher:
         cls.add(task, (task.options.priority, cls.rank[1]), first=True)
         return cls
 
-    def promote(self, task: TaskRecord, wave: int) -> None:
-        """Moves a task into this wave, if it waits for its turn."""
+    def promote(self, task: TaskRecord, tier: int) -> None:
+        """Moves a task into this tier, if it waits for its turn."""
         if task.state is THROTTLED:
-            self.backpressure.throttled[task].promote(task, (task.options.priority, wave))
+            self.backpressure.throttled[task].promote(task, (task.options.priority, tier))
         elif task.state is QUEUED and task.actor is None:
-            task.cls.promote(task, (task.options.priority, wave))
+            task.cls.promote(task, (task.options.priority, tier))
 
     def let_pass(self, task: TaskRecord) -> None:
         """Queues a throttled task, whatever its pipeline holds."""
         self.backpressure.let_pass(task)
-        task.cls.add(task, (task.options.priority, task.wave))
+        task.cls.add(task, (task.options.priority, task.tier))
         self._serve([task.cls])
 
     def release_throttled(self) -> None:
         touched: dict[ClassQueue, None] = {}
-        for task, (priority, wave) in self.backpressure.release():
-            task.cls.add(task, (priority, max(wave, 1)))  # before the tasks that were submitted since
+        for task, (priority, tier) in self.backpressure.release():
+            task.cls.add(task, (priority, max(tier, 1)))  # before the tasks that were submitted since
             touched[task.cls] = None
         self._serve(touched)
 
@@ -747,7 +747,7 @@ class TaskDispatcher:
         lease.ending = True
         self._mark_full(lease)
 
-    def spare_worker(self, lease: Lease) -> None:
+    def keep_worker(self, lease: Lease) -> None:
         """Undoes `end_worker`."""
         if lease.lease_id not in self.leases:
             return  # the worker is exiting by itself

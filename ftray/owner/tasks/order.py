@@ -1,20 +1,20 @@
 """Runs first the tasks that let stored results be freed, however the program has submitted its stages.
 
 Role: pure, a part of the owner's policy (`policy.py`). Under pressure, the end of each task with stored results begins
-a *wave*, and later waves run first, so the graph is worked off depth first. Within a wave tasks keep their order. All
-other tasks are in wave 0.
+a *tier*, and later tiers run first, so the graph is worked off depth first. Within a tier tasks keep their order. All
+other tasks are in tier 0.
 
 Rules:
-- A task that a stored result makes ready is in that result's wave.
-- A stored result whose consumers lack other arguments *pursues* the one that lacks the fewest: the unstarted tasks that
-  this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
-- A task whose stored arguments were ready when it was submitted is in wave 1. So are the inputs of the next calls of an
+- A task that a stored result makes ready is in that result's tier.
+- A stored result whose consumers lack other arguments promotes the one that lacks the fewest: the unstarted tasks that
+  this consumer depends on join the tier. Each waiting task is expanded once, so the cost is linear in the graph.
+- A task whose stored arguments were ready when it was submitted is in tier 1. So are the inputs of the next calls of an
   actor that reads stored results, since it runs them in order. So is a task that takes only its own function's result:
   the steps of a loop free nothing, and several loops end sooner side by side.
-- Each wave takes along the next task of wave 0, unless that would store results for further tasks.
-- While a program keeps submitting, a task that later waves overtake goes first after a stall (`holds.py`).
+- Each tier takes along the next task of tier 0, unless that would store results for further tasks.
+- While a program keeps submitting, a task that later tiers overtake goes first after a stall (`holds.py`).
 
-With or without pressure, *senior* tasks go before all waves, oldest first. They are those that have had their turn and
+With or without pressure, *urgent* tasks go before all tiers, oldest first. They are those that have run before and
 must run again, and those for which other processes' workers block, with their unstarted inputs.
 
 Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
@@ -37,10 +37,10 @@ from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import QUEUED, THROTTLED, WAITING
 
-FIRST_WAVE: Final = 1
+FIRST_TIER: Final = 1
 CALLS_AHEAD: Final = 32
-SENIOR_WAVES: Final = range(1 << 64, 1 << 96)
-"""The waves of senior tasks. Each such task has its own, derived from its submission time and its number."""
+URGENT_TIERS: Final = range(1 << 64, 1 << 96)
+"""The tiers of urgent tasks. Each such task has its own, derived from its submission time and its number."""
 AWAITED_MAX: Final = 64
 """Bounds the search for an awaited task's inputs. One that blocks for a further input starts another."""
 _UNSTARTED: Final = (WAITING, QUEUED, THROTTLED)
@@ -59,25 +59,25 @@ class TaskOrder:
         self._dispatcher = dispatcher
         self._entries = entries
         self.enabled = True
-        """Whether tasks are reordered. If not, only tasks that run again leave wave 0."""
-        self._wave = FIRST_WAVE
+        """Whether tasks are reordered. If not, only tasks that run again leave tier 0."""
+        self._tier = FIRST_TIER
         self._producer = b""
-        """The task that began the wave."""
+        """The task that began the tier."""
         self.lacking: dict[bytes, TaskRecord] = {}
-        """The tasks to pursue: the consumer of each stored result, and for each actor a call that reads such
-        results."""
+        """The tasks whose inputs are to be promoted: the consumer of each stored result, and for each actor a call that
+        reads such results."""
         self._overtaken: dict[ClassQueue, _Overtaken] = {}
 
     def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
-        """A waiting task has got a stored argument. `pursue` follows when all consumers have."""
+        """A waiting task has got a stored argument. `promote_lacking` follows when all consumers have."""
         if object_id[:TASK_ID_BYTES] != self._producer:
             self._producer = object_id[:TASK_ID_BYTES]
-            self._wave = self._wave + 1
+            self._tier = self._tier + 1
         if consumer.deps_left and consumer.deps_left < self.lacking.setdefault(object_id, consumer).deps_left:
             self.lacking[object_id] = consumer
 
     def on_waiting(self, task: TaskRecord) -> None:
-        """A new task lacks arguments. Stored results that it alone reads pursue it."""
+        """A new task lacks arguments. It is promoted if it alone reads a stored result."""
         for _, object_id in task.deps:
             entry = self._entries[object_id]
             if entry.state is IN_STORE and entry.submitted == 1 and not object_id.endswith(PUT_INDEX):
@@ -85,11 +85,11 @@ class TaskOrder:
                 return
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
-        """A task or actor call has all its arguments, and reads stored results or is pursued."""
+        """A task or actor call has all its arguments, and reads stored results or is promoted."""
         if task.actor is not None:
             self.lacking[task.actor.actor_id] = task
-        elif self.enabled and task.wave not in SENIOR_WAVES:
-            task.wave = self._wave if has_waited and not self._is_iteration(task) else FIRST_WAVE
+        elif self.enabled and task.tier not in URGENT_TIERS:
+            task.tier = self._tier if has_waited and not self._is_iteration(task) else FIRST_TIER
             if task.cls.queue:
                 self._take_along(task)
                 self._watch_last_in_line(task.cls)
@@ -99,12 +99,12 @@ class TaskOrder:
         return result is not None and result.origin == task.function.function_id
 
     def _take_along(self, task: TaskRecord) -> None:
-        plain = next((each for each in task.cls.front_of((task.options.priority, 0)) if not each.wave), None)
+        plain = next((each for each in task.cls.front_of((task.options.priority, 0)) if not each.tier), None)
         if plain is None:
             return
         if not plain.function.output_bytes or not self._dispatcher.backpressure.consumers.feeds_tasks(plain):
-            plain.wave = task.wave
-            self._dispatcher.promote(plain, plain.wave)
+            plain.tier = task.tier
+            self._dispatcher.promote(plain, plain.tier)
 
     def _watch_last_in_line(self, cls: ClassQueue) -> None:
         dispatcher = self._dispatcher
@@ -116,8 +116,8 @@ class TaskOrder:
         task = cls.last_in_line()
         newest = next(reversed(dispatcher.tasks.by_id), b"")
         if task is not None and task is seen.task and newest != seen.newest:
-            make_senior(task)
-            dispatcher.promote(task, task.wave)
+            make_urgent(task)
+            dispatcher.promote(task, task.tier)
         seen.task = task
         seen.newest = newest
 
@@ -133,34 +133,34 @@ class TaskOrder:
                 if producer is not None and producer.state in _UNSTARTED and producer not in found:
                     found.append(producer)
         for each in found:
-            if each.wave not in SENIOR_WAVES:
-                make_senior(each)
-                self._dispatcher.promote(each, each.wave)
+            if each.tier not in URGENT_TIERS:
+                make_urgent(each)
+                self._dispatcher.promote(each, each.tier)
             if each.state is THROTTLED:
                 self._dispatcher.let_pass(each)
 
-    def pursue(self) -> None:
+    def promote_lacking(self) -> None:
         """Promotes what the chosen consumers wait for."""
         lacking, self.lacking = self.lacking, {}
         if not self.enabled:
             return
         for key, task in lacking.items():
             if task.actor is None or key != task.actor.actor_id:
-                self._promote_inputs(task, self._wave)
+                self._promote_inputs(task, self._tier)
             else:
                 for call in list(islice(task.actor.queue, CALLS_AHEAD)):
-                    self._promote_inputs(call, FIRST_WAVE)
+                    self._promote_inputs(call, FIRST_TIER)
 
-    def _promote_inputs(self, consumer: TaskRecord, wave: int) -> None:
+    def _promote_inputs(self, consumer: TaskRecord, tier: int) -> None:
         """Depth first."""
         tasks = self._dispatcher.tasks.by_id
         ahead = [consumer] if consumer.state is WAITING else []
         while ahead:
             task = ahead.pop()
             if task.state is not WAITING:
-                self._dispatcher.promote(task, wave)
-            elif not task.pursued:
-                task.pursued = True
+                self._dispatcher.promote(task, tier)
+            elif not task.is_promoted:
+                task.is_promoted = True
                 ahead += [
                     x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:TASK_ID_BYTES])) is not None
                 ]
@@ -170,7 +170,7 @@ class TaskOrder:
             self._overtaken = {cls: seen for cls, seen in self._overtaken.items() if cls.queue}
 
 
-def make_senior(task: TaskRecord) -> None:
-    """Ranks a task before all waves, by its age. If it is queued already, the caller promotes it."""
+def make_urgent(task: TaskRecord) -> None:
+    """Ranks a task before all tiers, by its age. If it is queued already, the caller promotes it."""
     age = int(task.created_s * 1e6) << 32 | int.from_bytes(task.task_id[12:], "little")
-    task.wave = SENIOR_WAVES[-1] - age
+    task.tier = URGENT_TIERS[-1] - age

@@ -123,12 +123,12 @@ class _WatchedWaiters(list[Any]):
 
     def append(self, waiter: Any) -> None:
         super().append(waiter)
-        self._on_added(self._task, hasattr(waiter, "task") or getattr(waiter, "is_fed", False))
+        self._on_added(self._task, hasattr(waiter, "task") or getattr(waiter, "has_input", False))
 
 
 class Consumers:
     """A waiter with a `task` stands for a task's argument, and one with `remaining` for a thread that blocks. One that
-    `is_fed` is an iterator over results whose reader is busy."""
+    `has_input` is an iterator over results whose reader is busy."""
 
     def __init__(self, entries: Mapping[bytes, Entry]) -> None:
         self._entries = entries
@@ -148,7 +148,7 @@ class Consumers:
         waiters = [waiter for entry in results for waiter in islice(entry.waiters or (), WAITERS_MAX)]
         if not results or any(hasattr(waiter, "remaining") for waiter in waiters):
             return None
-        if all(getattr(waiter, "is_fed", False) for waiter in waiters):
+        if all(getattr(waiter, "has_input", False) for waiter in waiters):
             origin = origin_of(task)
             return self.latest.get(origin) or Consumer(program_reads=origin)
         reader = self._next_stage(task)

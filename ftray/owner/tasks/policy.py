@@ -26,7 +26,7 @@ from ftray.base.wire.placement import BLOCKED_MIN
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.references.table import Entry
 from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
-from ftray.owner.tasks.order import SENIOR_WAVES, TaskOrder
+from ftray.owner.tasks.order import URGENT_TIERS, TaskOrder
 from ftray.owner.tasks.pipelines import BARRIER_ARGUMENTS, Source, origin_of
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import QUEUED, SENT, WAITING
@@ -148,7 +148,7 @@ class OwnerPolicy:
                 bytes_on[entry.value.node_id] = bytes_on.get(entry.value.node_id, 0) + max(1, size)
         if bytes_on and self.throttles:
             self._backpressure.on_readable(task, bytes_on)
-        if reads or task.pursued:
+        if reads or task.is_promoted:
             self.order.on_ready(task, has_waited)
 
     def may_backfill(self, cls: ClassQueue, limit_ms: float) -> bool:
@@ -176,8 +176,8 @@ class OwnerPolicy:
         for task in tasks:
             if task.deps and task.state in (QUEUED, SENT):
                 self.on_ready(task, has_waited=True)
-                if task.wave:
-                    self._dispatcher.promote(task, task.wave)
+                if task.tier:
+                    self._dispatcher.promote(task, task.tier)
             if self.throttles and task.state is SENT and task.actor is None and task.function.output_bytes:
                 self._backpressure.on_started(task)
         for object_id in self._stored.by_id if self.throttles else ():
@@ -219,6 +219,6 @@ class OwnerPolicy:
         blocked = [task for lease in cls.leases.values() if lease.has_waited for task in lease.inflight.values()]
         if len(blocked) >= BLOCKED_MIN:
             functions = {task.function.function_id for task in blocked}
-            self._dispatcher.set_apart(cls, lambda x: x.function.function_id not in functions or x.wave in SENIOR_WAVES)
+            self._dispatcher.set_apart(cls, lambda x: x.function.function_id not in functions or x.tier in URGENT_TIERS)
         if len(blocked) >= len(cls.leases):
             self._dispatcher.raise_limit(cls)

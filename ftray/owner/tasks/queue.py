@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 from ftray.owner.tasks.records import TaskRecord
 
 Rank: TypeAlias = tuple[float, int]
-"""A task's priority, and its wave (`order.py`). The highest runs first."""
+"""A task's priority, and its tier (`order.py`). The highest runs first."""
 PLAIN: Final[Rank] = (0.0, 0)
 STALE_KEPT: Final = 32
 
@@ -91,8 +91,8 @@ class TaskQueue:
         queue = self.queue
         while queue or self._ranks:
             if not queue:
-                priority, wave = heappop(self._ranks)
-                self.rank = -priority, -wave
+                priority, tier = heappop(self._ranks)
+                self.rank = -priority, -tier
                 queue = self.queue = self._lower.pop(self.rank)
                 self.extra -= len(queue)
             elif self._stale and not self.has(queue[0]):
@@ -143,6 +143,6 @@ class TaskQueue:
         return filter(self.has, islice(level or (), STALE_KEPT))
 
     def last_in_line(self) -> TaskRecord | None:
-        """The first task of the oldest wave of the highest priority."""
+        """The first task of the oldest tier of the highest priority."""
         ranks = sorted(rank for rank in (self.rank, *self._lower) if rank[0] == self.rank[0])
         return next((task for rank in ranks for task in self.front_of(rank)), None)

@@ -129,9 +129,9 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """The task's state. Only `TaskTable` changes it."""
     reason: str = ""
     """What the task waits for while it is DEFERRED, THROTTLED, PAUSED or RETURNED."""
-    pursued: bool = False
+    is_promoted: bool = False
     """Whether stored results wait for this task, so that its unstarted inputs have been promoted (`order.py`)."""
-    wave: int = 0
+    tier: int = 0
     slices: int = 0
     """Whether the task's returns may be slices of a container, as in `PushTask.slices`."""
     work_us: int = 0
@@ -169,8 +169,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             last_run=None,
             state=NEW,
             reason="",
-            pursued=False,
-            wave=0,
+            is_promoted=False,
+            tier=0,
             losses=None,
             delays=0,
         )

@@ -221,8 +221,8 @@ class PullManager:
         if not self._wait(_Request(client, done), message.objects, AHEAD):
             done({})
 
-    def fetch_spares(self, client: Client, message: ReplicateObjects) -> None:
-        """Fetches spare copies for a local owner, unless that would cause spilling."""
+    def fetch_second_copies(self, client: Client, message: ReplicateObjects) -> None:
+        """Fetches second copies for a local owner, unless that would cause spilling."""
         share = self._reactor.config.spill_threshold_percent / 100 - self._store.used_share
         if sum(place.size for place in message.objects.values()) <= share * self._store.arena.size_bytes:
             self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)

@@ -52,7 +52,7 @@ STARTING_MAX = 32
 """No more than this many start at the same time."""
 OWNERS_MIN, OWNERS_PER_CPU = 8, 2
 """The number of owning workers at which the pool starts to reuse them."""
-SPARE_KEEPERS_MAX = 16
+SPARE_HOLDERS_MAX = 16
 """The most workers that stay for objects whose borrowers are unknown."""
 IDLE_SURPLUS_MAX = 8
 """Idle workers beyond twice the warm count plus this exit without waiting for the idle timeout."""
@@ -129,7 +129,7 @@ class WorkerPool:
 
     __slots__ = (
         "_extra", "_fresh", "_idle", "_idle_kill_ms", "_idle_number", "_keep", "_owners", "_owners_idle", "_owners_max",
-        "_requests", "_retry_at_ms", "_spare_keepers", "_starting", "_starting_max", "_task_busy", "_task_requests",
+        "_requests", "_retry_at_ms", "_spare_holders", "_starting", "_starting_max", "_task_busy", "_task_requests",
         "failures", "workers", "_launch_requests", "_launching", "_launch_failures", "spares",
     )  # fmt: skip
 
@@ -160,7 +160,7 @@ class WorkerPool:
         self._owners = 0
         """The number of owners that are idle or running tasks."""
         self._owners_max = max(OWNERS_MIN, OWNERS_PER_CPU * int(cpus))
-        self._spare_keepers: dict[bytes, None] = {}
+        self._spare_holders: dict[bytes, None] = {}
         self._starting = 0
         self._task_busy = 0
         self._task_requests = 0
@@ -239,7 +239,7 @@ class WorkerPool:
                 self._retry_at_ms = now_ms + BACKOFF_MS.pause(self.failures - 2)
             return self.failures == FAILURES_MAX
         self._stop_counting(worker)
-        self._spare_keepers.pop(worker_id, None)
+        self._spare_holders.pop(worker_id, None)
         return False
 
     # --- serving -----------------------------------------------------------------------------------------------------
@@ -349,10 +349,10 @@ class WorkerPool:
             worker.state = State.KEEPING
             worker.since_ms = now_ms
         if spare:
-            self._spare_keepers[worker_id] = None
-            if len(self._spare_keepers) > SPARE_KEEPERS_MAX:
-                oldest = next(iter(self._spare_keepers))
-                del self._spare_keepers[oldest]
+            self._spare_holders[worker_id] = None
+            if len(self._spare_holders) > SPARE_HOLDERS_MAX:
+                oldest = next(iter(self._spare_holders))
+                del self._spare_holders[oldest]
                 return oldest
         return None
 

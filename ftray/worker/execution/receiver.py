@@ -57,7 +57,7 @@ class TaskReceiver:
         self.pending: deque[Item] = deque()
         self.enqueue: Callable[[Item], None] = self.pending.append
         self.held: deque[Item] = deque()
-        """Calls that another `enqueue` keeps from `pending` while a retry runs alone (`actor_host/turns.py`)."""
+        """Calls that another `enqueue` keeps from `pending` while a retry runs alone (`actor_host/permits.py`)."""
         self.unanswered: dict[int, tuple[Link, PushActorTask, Any, list[Any]]] = {}
         """The actor calls that have arguments or a key, by the `id` of their message, wherever they wait or run. The
         list has the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call

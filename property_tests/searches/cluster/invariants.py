@@ -203,7 +203,7 @@ def _held_by(core: Core) -> Iterator[str]:
         yield f"references ({len(rows)}, among them {rows[0]})"
     if pins := len(core.objects.pins) + len(core.objects.idle_pins):
         yield f"pins ({pins})"
-    if progress_bytes := (budget := core.progress_keeper.space.budget).memory_bytes + budget.disk_bytes:
+    if progress_bytes := (budget := core.progress_holder.space.budget).memory_bytes + budget.disk_bytes:
         yield f"progress of tasks ({progress_bytes} bytes)"
     if core.objects.copies.kept:
         yield f"objects with copies ({len(core.objects.copies.kept)})"

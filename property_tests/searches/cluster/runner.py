@@ -31,8 +31,8 @@ from ftray.base import system
 from ftray.base.config import Config
 from ftray.chaos.faults import Fault
 from ftray.driver import joining
-from ftray.features import log_delivery
 from ftray.features.core import Core, get_core
+from ftray.owner.shell.runtime import log_delivery
 from ftray.owner.shell.runtime.context import current_task
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host

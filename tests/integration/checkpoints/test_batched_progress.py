@@ -34,8 +34,8 @@ def triple(path, amount):
 
 
 def has_no_progress():
-    keeper = get_core().progress_keeper
-    return not keeper.slots and not keeper.space.budget.memory_bytes
+    holder = get_core().progress_holder
+    return not holder.slots and not holder.space.budget.memory_bytes
 
 
 def executor_chunk(function):

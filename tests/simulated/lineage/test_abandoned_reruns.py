@@ -36,7 +36,7 @@ def test_the_progress_of_an_abandoned_rerun_is_dropped(cluster, tmp_path):
     isolation.begin()
     read = ref.future()
     wait_for_file(tmp_path / "saved")
-    budget = get_core().progress_keeper.space.budget
+    budget = get_core().progress_holder.space.budget
     assert budget.memory_bytes
     isolation.heal()
     assert read.result(TIMEOUT_S) == bytes(LARGE)

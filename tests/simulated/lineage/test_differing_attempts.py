@@ -276,7 +276,7 @@ def test_progress_counts_only_for_the_argument_that_it_was_made_from(cluster, ch
     node = start(cluster)
     data = ftray.remote(**SPOT, accept_differences=True)(lambda: stamp() if changes else (0, bytes(LARGE))).remote()
     result = train.remote([data] if is_listed else data)
-    wait_until(lambda: get_core().progress_keeper.slots, LIMIT_S, "a save")
+    wait_until(lambda: get_core().progress_holder.slots, LIMIT_S, "a save")
     time.sleep(0.1)
     lose(cluster, node, data)
     assert get(result) == (None if changes else 0)

@@ -70,7 +70,7 @@ def test_copies_off_the_stable_node_are_found_and_excused_only_if_that_was_hidde
 
 def test_a_delayed_value_that_replaces_a_later_attempts_is_found():
     case = scenario(SAVER, Fault(FaultKind.OUTAGE, "save", 1, 0.3, duration_ms=2_500.0), markets=("", ""))
-    defect = DEFECTS["keeper_takes_a_lower_rank"]
+    defect = DEFECTS["holder_takes_a_lower_rank"]
     assert run_scenario(case).ok
     assert re.search(defect.symptom, run_scenario(case, defect.plant).message)
 

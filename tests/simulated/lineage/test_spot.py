@@ -328,7 +328,7 @@ def test_a_successor_stops_at_an_input_that_was_protected_after_its_consumer_had
 
 
 def progress_bytes():
-    budget = get_core().progress_keeper.space.budget
+    budget = get_core().progress_holder.space.budget
     return budget.memory_bytes + budget.disk_bytes
 
 
@@ -353,7 +353,7 @@ def test_a_task_goes_on_from_its_progress_which_is_dropped_at_its_end(cluster, t
         kill(cluster, hosts)
     add(cluster, 1)
     assert get(ref) == 6 and noted(tmp_path / "saved") == list("123456")
-    wait_until(lambda: not get_core().progress_keeper.slots and not progress_bytes())
+    wait_until(lambda: not get_core().progress_holder.slots and not progress_bytes())
 
 
 @simulated(nodes=1)
@@ -378,7 +378,7 @@ def test_progress_outlives_the_owner_of_its_task(cluster, tmp_path):
     kill(cluster, hosts)
     add(cluster)
     assert get(ref) == 6 and noted(tmp_path / "saved") == list("123456")
-    wait_until(lambda: not get_core().progress_keeper.slots)
+    wait_until(lambda: not get_core().progress_holder.slots)
 
 
 @simulated(nodes=0)
@@ -388,7 +388,7 @@ def test_progress_is_dropped_with_an_owner_that_has_no_successor(cluster, tmp_pa
     wait_for_file(tmp_path / "saved")
     kill(cluster, hosts)
     ready([ref])
-    wait_until(lambda: not get_core().progress_keeper.slots and not progress_bytes())
+    wait_until(lambda: not get_core().progress_holder.slots and not progress_bytes())
 
 
 @simulated(nodes=0)

@@ -48,7 +48,7 @@ def blocked_workers_hold_back_their_whole_class():
 
 
 def a_rerun_queues_last():
-    resubmission.make_senior = do_nothing
+    resubmission.make_urgent = do_nothing
 
 
 def reservations_expire():

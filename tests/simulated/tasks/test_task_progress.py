@@ -1,4 +1,4 @@
-"""The keys of a task's progress, loads without a key, and a keeper without room."""
+"""The keys of a task's progress, loads without a key, and a holder without room."""
 
 from __future__ import annotations
 

@@ -255,7 +255,7 @@ def copies_ignore_stable_nodes():
 
 
 @defect("loaded .* after .* was saved", None, "freeze cut", swarm=True, calls=6)
-def keeper_takes_a_lower_rank():
+def holder_takes_a_lower_rank():
     @wrap(Saved, "wants")
     def wants(original, saved, rank, index):
         if index == 0:

@@ -6,7 +6,7 @@ from ftray.raylet.workers.pool import (
     BACKOFF_MS,
     FAILURES_MAX,
     OWNERS_MIN,
-    SPARE_KEEPERS_MAX,
+    SPARE_HOLDERS_MAX,
     Request,
     State,
     WorkerPool,
@@ -305,13 +305,13 @@ def test_a_keeping_worker_gets_no_lease() -> None:
 def test_workers_that_stay_for_unknown_holders_are_capped() -> None:
     made = pool(cpus=1, extra=0)
     asked = []
-    for number in range(SPARE_KEEPERS_MAX + 2):
+    for number in range(SPARE_HOLDERS_MAX + 2):
         name = b"%d" % number
         ready(made, name)
         assert made.acquire(b"J") is not None
         made.keep(name, 1, spare=False)
         asked.append(made.keep(name, 1, spare=True))
-    assert asked == [None] * SPARE_KEEPERS_MAX + [b"0", b"1"]
+    assert asked == [None] * SPARE_HOLDERS_MAX + [b"0", b"1"]
 
 
 def test_another_interpreter_gets_its_own_workers_and_is_blamed_for_their_deaths() -> None:

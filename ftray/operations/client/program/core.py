@@ -17,7 +17,6 @@ from ftray.driver import joining
 from ftray.driver.job_outcome import job_failed
 from ftray.driver.output import OutputPrinter
 from ftray.exceptions import ClientDisconnectedError, FtrayError
-from ftray.features import log_delivery
 from ftray.features.core import Core, get_core, set_core
 from ftray.operations.client.program import operations
 from ftray.operations.client.program.arguments import ClientArguments
@@ -30,7 +29,7 @@ from ftray.operations.client.transport import messages as m
 from ftray.operations.client.transport.dialling import Dialler
 from ftray.owner.references.table import Forgot
 from ftray.owner.shell.owner import Parts
-from ftray.owner.shell.runtime import fork_guard, interrupts
+from ftray.owner.shell.runtime import fork_guard, interrupts, log_delivery
 from ftray.owner.shell.runtime.context import TaskContext
 from ftray.owner.shell.runtime.waiting import Answer, block
 from ftray.owner.tasks.streams import StreamRecord

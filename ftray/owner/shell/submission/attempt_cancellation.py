@@ -89,4 +89,4 @@ class AttemptCanceller:
             tasks.discard(task_id)
             if not tasks:
                 del self.forced[lease.lease_id]
-                self._dispatcher.spare_worker(lease)
+                self._dispatcher.keep_worker(lease)

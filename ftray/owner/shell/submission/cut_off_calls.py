@@ -1,8 +1,8 @@
 """Keeps a crash from spending the retries of the calls around its culprit.
 
 Role: shell, under the runtime's lock. When a channel closes, the actor's raylet is asked which calls had started
-(`store/start_marks.py`), and the others get their retries back. The rest ask the next incarnation for turns
-(`tasks/call_turns.py`). A caller asks for its next turn as soon as it has used one, so the actor alone decides how
+(`store/start_marks.py`), and the others get their retries back. The rest ask the next incarnation for permits
+(`actor_host/permits.py`). A caller asks for its next permit as soon as it has used one, so the actor alone decides how
 long a call runs alone.
 """
 
@@ -12,13 +12,13 @@ import itertools
 from collections.abc import Callable
 from functools import partial
 
-from ftray.base.wire.call_queries import AskCallTurn, EndCallTurn
+from ftray.base.wire.call_queries import AskCallPermit, EndCallPermit
 from ftray.base.wire.messages import DeathCauseReply, GetDeathCause
 from ftray.base.wire.reactor import Link
 from ftray.owner.shell.rpc.peers import PeerChannel, Peers
 from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.actor_calls import ActorCalls, Charges, TurnState
+from ftray.owner.tasks.actor_calls import ActorCalls, Charges, PermitState
 from ftray.store.start_marks import may_have_started
 
 MARKS_WAIT_MS = 1_000.0
@@ -53,19 +53,21 @@ class CutOffCalls:
         self._runtime.flush()
 
     def review(self, calls: ActorCalls) -> None:
-        """Ends the turn whose call is no longer in flight, and asks for one if a call waits for it."""
-        number = calls.take_ended_turn()
-        if not calls.live or not (number or calls.turn is TurnState.WANTED):
+        """Ends the permit whose call is no longer in flight, and asks for one if a call waits for it."""
+        number = calls.take_ended_permit()
+        if not calls.live or not (number or calls.permit is PermitState.WANTED):
             return
         channel = self._peers.link_to(calls.worker_id, calls.endpoint)
         if channel is None:
             return
         if number:
-            self._peers.ask(channel, EndCallTurn(number), lambda answer: None)
-        if calls.turn is TurnState.WANTED:
-            calls.on_turn_asked()
+            self._peers.ask(channel, EndCallPermit(number), lambda answer: None)
+        if calls.permit is PermitState.WANTED:
+            calls.on_permit_asked()
             number = next(self._numbers)
-            self._peers.ask(channel, AskCallTurn(number), partial(self._on_answer, calls, calls.link, channel, number))
+            self._peers.ask(
+                channel, AskCallPermit(number), partial(self._on_answer, calls, calls.link, channel, number)
+            )
         if channel.link is not None:
             channel.link.flush()
 
@@ -75,8 +77,8 @@ class CutOffCalls:
         if self._runtime.closed or channel.worker_id in self._peers.dead:
             return
         if calls.link is link:
-            calls.on_turn_answered(None if answer is None else number)
+            calls.on_permit_answered(None if answer is None else number)
             self._pump(calls)
         elif answer is not None:
-            self._peers.ask(channel, EndCallTurn(number), lambda answer: None)
+            self._peers.ask(channel, EndCallPermit(number), lambda answer: None)
         self._runtime.flush()

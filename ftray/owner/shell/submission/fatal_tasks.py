@@ -85,7 +85,7 @@ class FatalTasks:
         losses = task.losses
         if losses is None or not task.has_node_retry:
             return False
-        self._spare_own_node(task, losses)
+        self._avoid_own_node(task, losses)
         if (candidate := self._candidates.get(task)) is not None:
             self._advance(candidate)
         elif self._runtime.state.may_be_fatal(
@@ -98,7 +98,7 @@ class FatalTasks:
         self._tasks.pause([task], AWAITS_TRIAL)
         return True
 
-    def _spare_own_node(self, task: TaskRecord, losses: Losses) -> None:
+    def _avoid_own_node(self, task: TaskRecord, losses: Losses) -> None:
         """The count of losses would end with this node. A worker's is at risk at once, since it lends its CPU."""
         own = self._runtime.node_id
         if own not in task.cls.failed_on and (len(losses.attempts) > 1 or not self._runtime.is_driver):

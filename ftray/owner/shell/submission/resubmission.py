@@ -16,7 +16,7 @@ from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.shell.submission.worker_failures import WorkerFailures
-from ftray.owner.tasks.order import make_senior
+from ftray.owner.tasks.order import make_urgent
 from ftray.owner.tasks.states import ENDED, PAUSED, SENT
 
 log = logging.getLogger("ftray.worker")
@@ -47,7 +47,7 @@ class Resubmitter:
             return
         log.debug("%s is resubmitted to reconstruct its result", task.function.name)
         recorder.count(RECONSTRUCTIONS)
-        make_senior(task)
+        make_urgent(task)
         if task.actor is not None:
             self._actors.resubmit(task)
         elif not (task.deps and self._submitter.waits(task)):

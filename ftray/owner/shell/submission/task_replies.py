@@ -145,7 +145,7 @@ class TaskReplies:
                 self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
             self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
         if self._order.lacking:
-            self._order.pursue()
+            self._order.promote_lacking()
         self._dispatcher.refill(lease)  # only now, since its results decide which task is next
         self._runtime.dispatch()
 

@@ -33,7 +33,7 @@ from ftray.owner.tasks.effects import (
     ReviewThrottled,
     Unstarted,
 )
-from ftray.owner.tasks.order import make_senior
+from ftray.owner.tasks.order import make_urgent
 from ftray.owner.tasks.records import TaskRecord
 
 
@@ -128,7 +128,7 @@ class TaskSender:
     def _take_back(self, lease: Lease, task: TaskRecord) -> None:
         """Takes a task back until its arguments can be used."""
         dispatcher = self._dispatcher
-        make_senior(task)
+        make_urgent(task)
         if dispatcher.take_back(lease, task) and not self._submitter.waits(task):
             dispatcher.enqueue(task)
 

@@ -29,7 +29,7 @@ from ftray.owner.shell.submission.lease_requests import NEAR_BYTES, LeaseRequest
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.tasks.dispatch import Lease
-from ftray.owner.tasks.order import make_senior
+from ftray.owner.tasks.order import make_urgent
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import DEFERRED, TAKEN, WAITING
 
@@ -194,7 +194,7 @@ class TaskSubmitter:
             self._resolver.recover_arguments(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self._resolver.has_lost_argument(task))
         for task in tasks:
-            make_senior(task)
+            make_urgent(task)
             if not task.cancelled and not self.waits(task):
                 self.dispatcher.enqueue(task)
 

@@ -50,8 +50,8 @@ CLASS_STATE = {
 """The attributes of a scheduling class that describe one process's use of it, or a variant of it."""
 RUN_STATE = {
     "awaits_commit", "cancelled", "created_s", "deps_left", "expect_us", "full_nodes", "has_spent_retry", "heap_bytes",
-    "is_error_handled", "last_run", "losses", "original", "parent_id", "pursued", "push_number", "pushed", "reason",
-    "rerun", "saved_retries", "state", "wave", "work_us", "delays", "is_read_ahead",
+    "is_error_handled", "last_run", "losses", "original", "parent_id", "is_promoted", "push_number", "pushed", "reason",
+    "rerun", "saved_retries", "state", "tier", "work_us", "delays", "is_read_ahead",
 }  # fmt: skip
 """The fields of a task's record that a successor starts afresh."""
 

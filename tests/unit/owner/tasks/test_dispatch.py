@@ -401,7 +401,7 @@ def test_a_spared_worker_continues() -> None:
     setup.dispatcher.end_worker(lease)
     setup.submit()
     assert not setup.pushed()
-    setup.dispatcher.spare_worker(lease)
+    setup.dispatcher.keep_worker(lease)
     assert setup.pushed() == [(1, b"t2")]
 
 
@@ -412,7 +412,7 @@ def test_a_worker_that_leaves_while_it_is_to_be_ended_gets_nothing_more() -> Non
     setup.pushed()
     setup.dispatcher.end_worker(lease)
     setup.dispatcher.leaving(lease, b"t1")
-    setup.dispatcher.spare_worker(lease)
+    setup.dispatcher.keep_worker(lease)
     setup.submit()
     assert not setup.pushed()
 
@@ -426,7 +426,7 @@ def test_an_ended_worker_that_was_reclaimed_is_returned_when_it_is_spared() -> N
     setup.dispatcher.reclaim(lease.lease_id)
     setup.dispatcher.done(lease, b"t1", 10)
     assert not setup.dispatcher.changes.returns
-    setup.dispatcher.spare_worker(lease)
+    setup.dispatcher.keep_worker(lease)
     assert setup.dispatcher.changes.returns == [1]
 
 

@@ -1,11 +1,11 @@
 """Lets the retries of calls that a crash has cut off run alone, so that the next crash costs only its culprit a retry.
 
-Role: pure, in the actor. A caller keeps such a retry until the actor gives it a *turn* (`calls.py`). The actor does so
+Role: pure, in the actor. A caller keeps such a retry until the actor gives it a *permit* (`calls.py`). The actor does so
 when its earlier calls are answered, and holds back those that arrive, until the caller has the reply. A call that has
 not been sent cannot have started, so the budgets hold whatever is lost in the next crash.
 
 Rules:
-- Turns are given in the order of the requests. The held calls run between two turns.
+- Permits are given in the order of the requests. The held calls run between two permits.
 - A call may wait for a held one, and a caller may be stuck. So the actor waits only for a time while it could run
   another call. It then goes on, and no longer waits for the calls that are running. That time halves with each such
   timeout in a row, and an incarnation waits at most `WAIT_TOTAL_MS` in all.
@@ -25,9 +25,9 @@ WAIT_TOTAL_MS = 30_000.0
 
 
 class Phase(enum.Enum):
-    OPEN = "no turn is wanted, and no call is held"
+    OPEN = "no permit is wanted, and no call is held"
     CLEARING = "waits until the earlier calls are answered"
-    GRANTED = "waits for the call of the turn"
+    GRANTED = "waits for the call of the permit"
     RUNNING = "waits until the caller has the reply"
 
 
@@ -39,7 +39,7 @@ TRANSITIONS = {
 }
 
 
-class Turn(NamedTuple):
+class Permit(NamedTuple):
     caller: bytes
     number: int
 
@@ -54,35 +54,35 @@ class Load(NamedTuple):
     """Whether the actor is at its concurrency limit, and can start no further call."""
 
 
-class CallTurns:
-    """The turns of one incarnation. The shell releases the held calls whenever the phase has become OPEN."""
+class CallPermits:
+    """The permits of one incarnation. The shell releases the held calls whenever the phase has become OPEN."""
 
     def __init__(self) -> None:
         self.phase = Phase.OPEN
-        self.wanted: deque[Turn] = deque()
-        """The first is the current turn, unless the phase is OPEN."""
+        self.wanted: deque[Permit] = deque()
+        """The first is the current permit, unless the phase is OPEN."""
         self._overdue: frozenset[bytes] = frozenset()
         self._waited_ms = 0.0
         self._wait_max_ms = WAIT_MS
         self._total_left_ms = WAIT_TOTAL_MS
 
-    def ask(self, turn: Turn) -> None:
-        self.wanted.append(turn)
+    def ask(self, permit: Permit) -> None:
+        self.wanted.append(permit)
 
     def on_retry_arrived(self, caller: bytes) -> bool:
-        """Returns whether a retry that has arrived from this caller is the call of the current turn."""
+        """Returns whether a retry that has arrived from this caller is the call of the current permit."""
         if self.phase is not Phase.GRANTED or self.wanted[0].caller != caller:
             return False
         self._move(Phase.RUNNING)
         return True
 
-    def end(self, turn: Turn) -> None:
-        if self.phase in (Phase.GRANTED, Phase.RUNNING) and self.wanted[0] == turn:
+    def end(self, permit: Permit) -> None:
+        if self.phase in (Phase.GRANTED, Phase.RUNNING) and self.wanted[0] == permit:
             self._wait_max_ms = WAIT_MS
             self._open()
 
-    def advance(self, load: Load, elapsed_ms: float) -> Turn | None:
-        """Returns the turn to give now, if any. `elapsed_ms` is the time since the last call."""
+    def advance(self, load: Load, elapsed_ms: float) -> Permit | None:
+        """Returns the permit to give now, if any. `elapsed_ms` is the time since the last call."""
         if self.phase is Phase.OPEN:
             if not self.wanted:
                 return None

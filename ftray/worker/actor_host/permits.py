@@ -1,16 +1,16 @@
-"""Gives callers turns for their retries, and holds other calls back meanwhile.
+"""Gives callers permits for their retries, and holds other calls back meanwhile.
 
-Role: shell around `tasks/call_turns.py`, in the actor's worker. Its state changes under the channels' lock. It
-samples what the actor is doing while turns are wanted, so calls pay nothing for it at other times.
+Role: shell around `permit_queue.py`, in the actor's worker. Its state changes under the channels' lock. It
+samples what the actor is doing while permits are wanted, so calls pay nothing for it at other times.
 """
 
 from __future__ import annotations
 
-from ftray.base.wire.call_queries import AskCallTurn, EndCallTurn
+from ftray.base.wire.call_queries import AskCallPermit, EndCallPermit
 from ftray.base.wire.messages import PeerHello
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.state import Runtime
-from ftray.owner.tasks.call_turns import CallTurns, Load, Phase, Turn
+from ftray.worker.actor_host.permit_queue import CallPermits, Load, Permit, Phase
 from ftray.worker.execution.receiver import Item, TaskReceiver, Termination
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import WorkerState
@@ -18,7 +18,7 @@ from ftray.worker.execution.state import WorkerState
 SAMPLE_MS = 5.0
 
 
-class TurnKeeper:
+class PermitService:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, peers: Peers
     ) -> None:
@@ -26,29 +26,29 @@ class TurnKeeper:
         self._state = state
         self._receiver = receiver
         self._replies = replies
-        self._turns = CallTurns()
-        self._answers: dict[Turn, Reply] = {}
+        self._permits = CallPermits()
+        self._answers: dict[Permit, Reply] = {}
         self._seen_call = b""
         """The last call that is known to have reached the actor's mode."""
         self._is_sampling = False
-        peers.serve(AskCallTurn, self._on_asked)
-        peers.serve(EndCallTurn, self._on_ended)
+        peers.serve(AskCallPermit, self._on_asked)
+        peers.serve(EndCallPermit, self._on_ended)
 
-    def _on_asked(self, peer: PeerHello, query: AskCallTurn, reply: Reply) -> None:
+    def _on_asked(self, peer: PeerHello, query: AskCallPermit, reply: Reply) -> None:
         if self._state.actor is None:
             reply(None)
             return
-        turn = Turn(peer.worker_id, query.number)
+        permit = Permit(peer.worker_id, query.number)
         with self._receiver.reactor.lock:
-            if turn not in self._answers:
-                self._turns.ask(turn)
-            self._answers[turn] = reply
+            if permit not in self._answers:
+                self._permits.ask(permit)
+            self._answers[permit] = reply
         self._advance(0.0)
 
-    def _on_ended(self, peer: PeerHello, query: EndCallTurn, reply: Reply) -> None:
+    def _on_ended(self, peer: PeerHello, query: EndCallPermit, reply: Reply) -> None:
         reply(b"")
         with self._receiver.reactor.lock:
-            self._turns.end(Turn(peer.worker_id, query.number))
+            self._permits.end(Permit(peer.worker_id, query.number))
             self._release_if_open()
         self._advance(0.0)
 
@@ -58,10 +58,10 @@ class TurnKeeper:
         self._runtime.flush()
 
     def _advance(self, elapsed_ms: float) -> None:
-        if not self._turns.wanted or self._state.exit_reason:
+        if not self._permits.wanted or self._state.exit_reason:
             return
         with self._receiver.reactor.lock:
-            granted = self._turns.advance(self._load(), elapsed_ms)
+            granted = self._permits.advance(self._load(), elapsed_ms)
             if elapsed_ms:
                 self._seen_call = self._receiver.last_taken
             self._receiver.enqueue = self._admit
@@ -89,7 +89,7 @@ class TurnKeeper:
         receiver = self._receiver
         link, call = item[1] if isinstance(item[1], Termination) else item[:2]
         assert link is not None
-        if call.attempt and self._turns.on_retry_arrived(link.peer.worker_id):
+        if call.attempt and self._permits.on_retry_arrived(link.peer.worker_id):
             self._seen_call = call.task_id
         elif not call.rerun:  # The running calls may need the result of a rerun.
             receiver.held.append(item)
@@ -101,7 +101,7 @@ class TurnKeeper:
 
     def _release_if_open(self) -> None:
         receiver = self._receiver
-        if self._turns.phase is Phase.OPEN and not self._state.exit_reason:
+        if self._permits.phase is Phase.OPEN and not self._state.exit_reason:
             receiver.enqueue = receiver.pending.append
             if receiver.held:
                 receiver.pending.extend(receiver.held)
