@@ -15,7 +15,7 @@ from ftray.owner.tasks.retries import Retries
 from ftray.owner.tasks.speculation import Backups
 from ftray.owner.tasks.states import ENDED, QUEUED
 from ftray.owner.tasks.table import TaskTable
-from tests.support.audits.tasks import check_tasks
+from property_tests.validators.tasks import check_tasks
 
 NODES = [b"a", b"b", b"c"]
 

@@ -19,7 +19,7 @@ from ftray.owner.tasks.effects import Push, Recall, Unstarted
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED, QUEUED, SENT
 from ftray.owner.tasks.table import TaskTable
-from tests.support.audits.tasks import check_tasks
+from property_tests.validators.tasks import check_tasks
 
 WANT_MAX = 6
 

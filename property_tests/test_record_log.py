@@ -20,7 +20,7 @@ from ftray.owner.references.table import Forgot, Freed, ReferenceTable
 from ftray.owner.tasks.dispatch import TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.table import TaskTable
-from tests.support.audits.references import check_references
+from property_tests.validators.references import check_references
 
 OWNER = b"o" * 16
 LENDER = b"l" * 16

@@ -13,7 +13,7 @@ from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED
 from ftray.owner.tasks.table import TaskTable
 from ftray.raylet.scheduling.leases import Grant, LeaseScheduler
-from tests.support.audits.tasks import check_tasks
+from property_tests.validators.tasks import check_tasks
 
 TOTAL = {"CPU": 3.0, "memory": 1000.0}
 

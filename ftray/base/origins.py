@@ -15,7 +15,7 @@ Origin = Literal["user", "installed", "standard", "ftray"]
 
 FTRAY_FOLDER = os.path.join(sys.modules["ftray"].__path__[0], "")
 STANDARD_FOLDER = os.path.join(os.path.dirname(os.__file__), "")
-"""These end with a separator, and are spelled as in the `co_filename` of the code in them."""
+"""Both folders end with a separator, and are spelled as in the `co_filename` of the code in them."""
 INSTALLATION_FOLDERS = frozenset(("site-packages", "dist-packages"))
 
 

@@ -13,6 +13,7 @@ Rejected: the Raft replica for every cluster (its library takes 60 ms to import)
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -172,7 +173,7 @@ class GcsHost:
 
             self._serve(server, close)
 
-        SingleReplica(
+        replica = SingleReplica(
             directory,
             reactor.cluster_id,
             fsync=self.fsync,
@@ -182,6 +183,8 @@ class GcsHost:
             files=self._files,
             before_entries=serve,
         )
+        if replica.note:
+            logging.getLogger("ftray.gcs").warning("%s", replica.note)
 
     def _host_with_others(self, directory: str) -> RaftHost:
         from ftray.gcs.raft_host import RaftHost

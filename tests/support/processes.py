@@ -287,7 +287,7 @@ def run_driver(
 def entries_left() -> dict[str, Any]:
     """References that this process's table still has (those pickled out of band are pinned for good, and left out)."""
     from ftray.features.core import get_core
-    from tests.support.audits.references import held_entries
+    from property_tests.validators.references import held_entries
 
     core = get_core()
     gc.collect()

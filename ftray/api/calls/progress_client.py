@@ -176,8 +176,8 @@ class HolderClient:
         count = -(-size_bytes // PART_BYTES)
         for index, part in enumerate(in_parts(chunks, PART_BYTES)):
             query = SaveProgress(
-                self._id(ticket), self._owner, rank, index, count, part, ticket.checkpoint, self._call, base, size_bytes,
-                self._arguments.digests(),
+                self._id(ticket), self._owner, rank, index, count, part, ticket.checkpoint, self._call, base,
+                size_bytes, self._arguments.digests(),
             )  # fmt: skip
             answer = self._ask_holder(holder, query)
             if answer is None or answer == STALE_BASE:

@@ -1,7 +1,7 @@
 """Queries about the progress that a task saves (docs/internals/spot.md).
 
-Role: pure data. A worker asks its task's owner for a ticket, and then sends the value to the *holder*: the job's driver,
-or the owner if that has ended.
+Role: pure data. A worker asks its task's owner for a ticket, and then sends the value to the *holder*: the job's
+driver, or the owner if that has ended.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ STALE_BASE = b"stale base"
 
 
 class ProgressTicket(PeerQuery):
-    """Sent to the task's owner. Answered by a `Ticket`, or with nothing if the attempt has been given up or overtaken."""
+    """Sent to the task's owner. Answered by a `Ticket`, or with nothing if the attempt has been given up or
+    overtaken."""
 
     what = "progress_ticket"
     task_id: bytes

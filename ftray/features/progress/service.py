@@ -1,7 +1,7 @@
 """The owner's and the holder's part in the progress of tasks (`wire/progress_queries.py`).
 
-Role: shell around `tasks/progress.py`. A holder has one value for each user call of a task, and does not look into
-it. Its space (`progress_space.py`) and its files may block, so it works in callback threads.
+Role: shell around `saved.py`. A holder has one value for each user call of a task, and does not look into
+it. Its space (`space.py`) and its files may block, so it works in callback threads.
 
 Rejected: the GCS (a model's weights would go through the Raft log); the owner as holder (it may be on a spot node,
 while the job ends with its driver anyway).

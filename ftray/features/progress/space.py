@@ -1,6 +1,6 @@
 """The memory and the files in which a holder has the progress of tasks.
 
-Role: shell around `Budget` in `tasks/progress.py`; the methods run in callback threads. The bytes of one save are a
+Role: shell around `Budget` in `saved.py`; the methods run in callback threads. The bytes of one save are a
 *segment*. A segment on disk is an open file without a name, so no crash of the holder leaves anything behind.
 
 Rejected: the node's object store (progress would take the space of the program's own objects, and each save would wait

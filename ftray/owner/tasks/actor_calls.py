@@ -12,9 +12,9 @@ incarnation. Retried calls precede them, in their original order. Once the actor
 pushed, even if its channel is still open: replies from the old process would be useless.
 
 A call gets its retry back if the actor's node shows that it had not started. The other retries with a limit are sent
-one at a time, each with a *permit* from the actor (`actor_host/permits.py`), so that a call which crashes it again is the
-only one in flight. The calls of a concurrent actor take turns only once they are cut off a second time, or for a last
-attempt, because permits cost it its concurrency.
+one at a time, each with a *permit* from the actor (`actor_host/permits.py`), so that a call which crashes it again is
+the only one in flight. The calls of a concurrent actor take turns only once they are cut off a second time, or for a
+last attempt, because permits cost it its concurrency.
 
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
 calls when the actor restarts (they have had no effect yet).
@@ -45,8 +45,8 @@ _IN_QUEUE = (QUEUED, WAITING)
 
 
 class PermitState(enum.Enum):
-    """The state of the permit for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at
-    NONE."""
+    """The state of the permit for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts
+    at NONE."""
 
     NONE = enum.auto()
     WANTED = enum.auto()
@@ -82,8 +82,8 @@ class ActorCalls:
         "actor_id", "cause", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
-        "waiting", "worker_id", "busy_since_s", "cut_off", "permit", "_permit_number", "_permit_call", "charges", "_process",
-        "latest_id", "is_detached",
+        "waiting", "worker_id", "busy_since_s", "cut_off", "permit", "_permit_number", "_permit_call", "charges",
+        "_process", "latest_id", "is_detached",
     )  # fmt: skip
 
     def __init__(

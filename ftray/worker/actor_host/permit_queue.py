@@ -1,8 +1,8 @@
 """Lets the retries of calls that a crash has cut off run alone, so that the next crash costs only its culprit a retry.
 
-Role: pure, in the actor. A caller keeps such a retry until the actor gives it a *permit* (`calls.py`). The actor does so
-when its earlier calls are answered, and holds back those that arrive, until the caller has the reply. A call that has
-not been sent cannot have started, so the budgets hold whatever is lost in the next crash.
+Role: pure, in the actor. A caller keeps such a retry until the actor gives it a *permit* (`calls.py`). The actor does
+so when its earlier calls are answered, and holds back those that arrive, until the caller has the reply. A call that
+has not been sent cannot have started, so the budgets hold whatever is lost in the next crash.
 
 Rules:
 - Permits are given in the order of the requests. The held calls run between two permits.

@@ -25,8 +25,8 @@ from ftray.sim.kernel.processes import Machine, Process
 from property_tests.searches.cluster.layout import ScenarioCluster
 from property_tests.validators.durable_calls import check_calls
 from property_tests.validators.object_store import check_table
-from tests.support.audits.references import check_references, held_entries
-from tests.support.audits.tasks import check_tasks
+from property_tests.validators.references import check_references, held_entries
+from property_tests.validators.tasks import check_tasks
 
 UNUSED_LEASES_MAX = 500
 

@@ -20,7 +20,7 @@ from ftray.owner.references.objects import FAILED, IN_STORE, PENDING, Location, 
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.references.types import Freed, ReviewLineage
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
-from tests.support.audits.references import check_references
+from property_tests.validators.references import check_references
 
 HOME = b"home"
 """The owner's node, which never fails."""

@@ -43,7 +43,7 @@ from ftray.owner.references.table import (
     RemoveBorrower,
     TaskMayReply,
 )
-from tests.support.audits.references import check_references, held_entries
+from property_tests.validators.references import check_references, held_entries
 
 Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")

@@ -75,7 +75,10 @@ PART_OF = {"exceptions": "base", "runtime_env": "base", "demo": "chaos"}
 
 LOGIC = (
     *within("base", "requirements user_input"),
-    *within("base.wire", "domains durable_calls failure_detector fence_messages frames group_messages handshake head_messages"),
+    *within(
+        "base.wire",
+        "domains durable_calls failure_detector fence_messages frames group_messages handshake head_messages",
+    ),
     *within("base.wire", "lease_messages messages node_messages owner_messages peer_messages"),
     *within("base.wire", "placement process_endpoints progress_queries state_replica_messages store_messages"),
     *within("base.wire", "task_messages tokens values wait_messages"),

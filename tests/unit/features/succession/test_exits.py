@@ -17,7 +17,7 @@ from ftray.owner.lineage.uses import Uses
 from ftray.owner.references.objects import ObjectTable
 from ftray.owner.references.table import ReferenceTable
 from ftray.owner.references.types import REGISTERING, AckReturns
-from tests.support.audits.references import check_references
+from property_tests.validators.references import check_references
 
 FATES = {b"lives": Need.SURE, b"ends": Need.OPEN, b"gone": Need.NONE}
 BOX, KEPT, DROPPED = (name.ljust(20) for name in (b"box", b"kept", b"dropped"))

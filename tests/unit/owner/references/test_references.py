@@ -26,7 +26,7 @@ from ftray.owner.references.table import (
     is_held,
 )
 from ftray.owner.references.types import FreedValues, reasons
-from tests.support.audits.references import check_references
+from property_tests.validators.references import check_references
 
 ME = b"me"
 OWNER = b"owner"

@@ -9,7 +9,7 @@ from ftray.owner.tasks.dispatch import Lease, TaskDispatcher
 from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 from ftray.owner.tasks.states import ENDED, NEW, PAUSED, QUEUED, SENT, TRANSITIONS, WAITING, TaskState
 from ftray.owner.tasks.table import IllegalMoveError, TaskTable
-from tests.support.audits.tasks import check_tasks
+from property_tests.validators.tasks import check_tasks
 
 
 def reachable(state):
