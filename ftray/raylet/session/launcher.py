@@ -19,7 +19,6 @@ import subprocess
 import sys
 
 from ftray.base.hash_seed import DEFAULT_SEED, SEED_VARIABLE
-from ftray.base.origins import FTRAY_FOLDER
 from ftray.base.portability import clocks
 from ftray.base.portability.platforms import require_linux
 from ftray.base.token_variables import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, child_environment
@@ -35,7 +34,7 @@ PATHS = ("session_root", "spill_directory", "gcs_dir", "token_file")
 """Spec fields that are paths, and need not be valid UTF-8."""
 JOB_VARIABLES = ("FTRAY_SETUP_HOOKS", TOKEN_FILE_VARIABLE)
 """The variables that belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
-_ROOT = os.path.abspath(FTRAY_FOLDER + os.pardir)
+_ROOT = os.path.dirname(os.path.abspath(sys.modules["ftray"].__path__[0]))
 
 _started: list[NodeProcess] = []
 """The node processes that this process manages."""

@@ -122,7 +122,7 @@ def lend(seconds):
 
 
 def successors(cluster):
-    return [core for _, core in cluster.world.cluster.cores() if core.peers.is_successor]
+    return [core for _, core in cluster.world.cluster.cores() if core.runtime.is_successor]
 
 
 @pytest.mark.parametrize(

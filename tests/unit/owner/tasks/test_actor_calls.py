@@ -140,23 +140,23 @@ def test_at_most_once_unless_retries_are_allowed() -> None:
     alive(calls, 1)
     assert calls.ran == ""
     assert pushed(calls) == [], "the retry waits for its turn"
-    calls.on_turn_answered(1)
+    calls.on_permit_answered(1)
     assert pushed(calls) == [b"1", b"3", b"4"]
 
 
-def test_retries_take_turns_unless_the_actor_gives_none() -> None:
+def test_retries_need_permits_unless_the_actor_gives_none() -> None:
     calls = ActorCalls(TaskTable(), b"a", "A", b"h")
     alive(calls)
     submit(calls, *(call(number, retries=1) for number in range(3)))
     pushed(calls)
     calls.lost()
     alive(calls, 1)
-    calls.on_turn_answered(7)
+    calls.on_permit_answered(7)
     assert pushed(calls) == [b"0"]
-    assert calls.take_ended_turn() == 0
+    assert calls.take_ended_permit() == 0
     calls.done(b"0")
-    assert calls.take_ended_turn() == 7
-    calls.on_turn_answered(None)
+    assert calls.take_ended_permit() == 7
+    calls.on_permit_answered(None)
     assert pushed(calls) == [b"1", b"2"]
 
 
