@@ -10,6 +10,7 @@ Rules:
   step: it calls `resume` later.
 - Hooks that are marked *frequent* are on a hot path. The runtime may skip them for a feature that has not declared its
   interest in `watches_all` or `watched`.
+- The creation of an actor is no task here. Local mode has no workers, and calls only the hooks about ends and objects.
 
 Rejected: an attribute of the runtime for each feature (every hot path then tests them all, and each new feature edits
 the owner).
@@ -38,7 +39,8 @@ class Feature:
     watches_all = False
     """Whether the feature gets the frequent hooks of every task and object."""
     watched: Set[bytes] = frozenset()
-    """A live view of the ids of the only tasks and objects whose ends the feature needs to see."""
+    """A live view of the ids for which the feature needs `on_task_ended` and `on_object_freed`. It may get others
+    too."""
 
     # --- a task is submitted ------------------------------------------------------------------------------------------
 
@@ -78,10 +80,10 @@ class Feature:
         """`ReturnLeases` is sent."""
 
     def on_task_pushed(self, task: TaskRecord, lease: Lease) -> None:
-        """Frequent: a task is about to be sent to a leased worker."""
+        """Frequent: an attempt of a task is about to be sent to a leased worker. Actor calls have no such hook."""
 
     def on_task_changed(self, task_id: bytes) -> None:
-        """An unfinished task has a new attempt, other arguments, or the digest of a further result."""
+        """An unfinished task has a new attempt, which may be sent already, other arguments, or a further result."""
 
     # --- it may deliver -----------------------------------------------------------------------------------------------
 
@@ -97,13 +99,14 @@ class Feature:
     # --- it ends ------------------------------------------------------------------------------------------------------
 
     def on_task_finished(self, task: TaskRecord, returns: Sequence[m.Value]) -> None:
-        """Frequent: the owner has a successful reply. `returns` is `TaskReturns.returns`, and empty for `TaskDone`."""
+        """Frequent: the owner has a successful reply, also for a task that is cancelled or is reconstructed (`rerun`).
+        `returns` is `TaskReturns.returns`, and empty for `TaskDone`."""
 
     def on_task_failed(self, task: TaskRecord, error: object) -> None:
         """The owner gives a task up. `error` is an exception, or the bytes of one."""
 
     def on_task_ended(self, task: TaskRecord) -> None:
-        """Frequent: a task has finished or failed, and its `pinned_ids` are about to be released."""
+        """Frequent: a task or its reconstruction has ended, and its `pinned_ids` are about to be released."""
 
     def before_cancel(self, task: TaskRecord) -> None:
         """A task is about to be cancelled."""
