@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.chaos.demo.command import main
-
 if __name__ == "__main__":
+    from ftray.chaos.demo.command import main
+
     main()

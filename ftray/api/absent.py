@@ -46,7 +46,7 @@ _DIRECT_TRANSPORT = (
     "set_nixl_cuda_stream", "set_target_for_ref", "set_target_device_for_ref",
 )  # fmt: skip
 ABSENT_NAMES = {
-    **dict.fromkeys(("ftray.ClientBuilder", "ftray.util.connect", "ftray.util.disconnect"), _CLIENT),
+    **dict.fromkeys(("ftray.client", "ftray.ClientBuilder", "ftray.util.connect", "ftray.util.disconnect"), _CLIENT),
     **{f"ftray.{name}": _LANGUAGES for name in ("Language", "java_function", "java_actor_class", "cpp_function")},
     **{f"ftray.experimental.{name}": _TENSORS for name in _DIRECT_TRANSPORT},
     "ftray.experimental.set_resource": "a node's resources are fixed at its start; reserve some in a placement group",

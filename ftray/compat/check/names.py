@@ -48,8 +48,7 @@ def refusal_of_call(name: str) -> Exception | None:
     """Returns the error of calling a name that exists, but cannot be called as Ray's can."""
     called = value_of(name)
     if inspect.ismodule(called):
-        advice = ABSENT["ftray.util.client"] if name == "ray.client" else f"replace or guard this use; {MANUAL}"
-        return TypeError(f"ftray has no function {name}: {advice}")
+        return TypeError(f"ftray has no function {name}: replace or guard this use; {MANUAL}")
     is_class = inspect.isclass(called)
     function = vars(called).get("__init__") if is_class else called
     if not inspect.isfunction(function) or not _is_stand_in(function):

@@ -206,7 +206,7 @@ def test_the_use_of_a_sequence_number_survives_a_restart(tmp_path: Path, monkeyp
         first.close()
         for compacted in (False, True):
             if compacted:
-                world.replica.compact()
+                world.replica.compactor.run_blocking()
             world.restart()
             thief = RawClient(world)
             assert ask(thief, 1, encode_command(put(b"theirs"))).code == Code.STALE.value
