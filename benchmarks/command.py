@@ -8,10 +8,12 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,7 @@ failed: its exit code is 1, and --resume then repeats the rows that failed or ar
 examples:
   make bench BENCH='memory/sorts spot'
   make bench BENCH='micro/tasks-* --systems ftray,other --other HEAD~1'
+  make bench BENCH='everyday/pool --repeats 5 --python ENVIRONMENT/bin/python'
   make bench BENCH='memory/q1* --scale 0.1 --set store_mb=100 --json'"""
 
 
@@ -50,6 +53,12 @@ def _count(text: str) -> int:
     if int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text} is less than 1")
     return int(text)
+
+
+def _program(text: str) -> str:
+    if not (path := shutil.which(text)):
+        raise argparse.ArgumentTypeError(f"{text} is not a program: give the path of an environment's python")
+    return path
 
 
 def _setting(text: str) -> tuple[str, Any]:
@@ -76,6 +85,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--set", type=_setting, action="append", default=[], metavar="NAME=VALUE", help="changes a suite's setting")
     add("--json", action="store_true", help="print JSON, with every sample, instead of the table")
     add("--make", metavar="COMMAND", help="installs each suite's environment (default: use this interpreter for all)")
+    add("--python", type=_program, help="runs the rows with this interpreter, which must have the packages they need")
     add = parser.add_argument_group("options of `published`").add_argument
     add("--out", type=Path, default=SOURCE / "build" / "benchmarks", help="for the results (default: build/benchmarks)")
     add("--resume", action="store_true", help="continue the last run, on the same machine and code")
@@ -192,7 +202,7 @@ def _run(options: argparse.Namespace) -> int:
 
     with ExitStack() as stack:
         other_source = stack.enter_context(commits.source_of(options.other)) if options.other else None
-        interpreters = environment.interpreters(rows, options.make, lambda text: print(text, file=sys.stderr))
+        interpreters = environment.interpreters(rows, options.make, partial(print, file=sys.stderr), options.python)
         about = {**facts(), **package_versions(interpreters.values()), **_changed_options(options)}
         runner = Runner(interpreters, options.scale, other_source, stack.enter_context(report.progress(err)))
         if is_published:

@@ -47,21 +47,23 @@ def is_available(system: System) -> bool:
     return system.environment != DBOS_ENVIRONMENT or bool(os.environ.get(DBOS_VARIABLE))
 
 
-def interpreters(rows: Iterable[Row], make: str | None, echo: Echo) -> dict[str, list[str]]:
+def interpreters(rows: Iterable[Row], make: str | None, echo: Echo, python: str | None = None) -> dict[str, list[str]]:
     """Installs the environments of the rows, and returns the command that starts the interpreter of each.
 
     `make` is the command for the Makefile; without it, the suites run in this process's environment. `echo` gets a
-    notice before a slow step. Raises BenchmarkError.
+    notice before a slow step. `python` replaces both the Makefile's environments and this one. Raises BenchmarkError.
     """
     names = dict.fromkeys(environment_of(row, system) for row in rows for system in row.systems)
-    return {name: _interpreter(name, make, echo) for name in names}
+    return {name: _interpreter(name, make, echo, python) for name in names}
 
 
-def _interpreter(name: str, make: str | None, echo: Echo) -> list[str]:
+def _interpreter(name: str, make: str | None, echo: Echo, python: str | None) -> list[str]:
     if name in (PLAIN_RAY, RAY_WITH_DASHBOARD):
         return [ray_interpreter(echo, dashboard=name == RAY_WITH_DASHBOARD)]
     if name == DBOS_ENVIRONMENT:
         return [_absolute(os.environ[DBOS_VARIABLE])]
+    if python:
+        return [_absolute(python)]
     if name == RUNTIME or make is None:
         return [sys.executable]
     return _installed_by_make(name, make, echo)

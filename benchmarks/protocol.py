@@ -54,6 +54,7 @@ class Answers:
     samples: list[Sample] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     unfinished: bool = False
+    checksum: str | None = None
 
 
 class Recorder:
@@ -81,6 +82,10 @@ class Recorder:
         """Records something that the reader of the figures should know."""
         self._write("note", text)
 
+    def checksum(self, text: str) -> None:
+        """Records a digest of the program's result, which must be the same for all systems and repeats."""
+        self._write("checksum", text)
+
     def unfinished(self) -> None:
         """Records that the program ran without an error, but did not end within the benchmark's own limit."""
         self._write("unfinished", True)
@@ -98,6 +103,8 @@ def read_answers(path: Path) -> Answers:
             answers.samples.append(content)
         elif kind == "note":
             answers.notes.append(content)
+        elif kind == "checksum":
+            answers.checksum = content
         else:
             answers.unfinished = True
     return answers

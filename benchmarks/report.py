@@ -17,7 +17,7 @@ from rich.text import Text
 
 from benchmarks.figures import shown
 from benchmarks.results import Result, means
-from benchmarks.rows import OURS, VALUE, Row, Target
+from benchmarks.rows import BEST, OURS, VALUE, Row, Target
 
 MARKDOWN_WIDTH = 1_000
 """A row of a Markdown table must stay on one line."""
@@ -43,6 +43,7 @@ def print_results(results: Sequence[Result], about: Mapping[str, str], out: Cons
     for mean in means(results):
         figure = f"{mean.suite}: ftray's advantage over {mean.system}, as the geometric mean of {mean.rows} rows, is"
         out.print(_verdict(f"{figure} {shown(mean.advantage)}×; ≥ {mean.target:g}×", mean.advantage >= mean.target))
+        out.print(f"{mean.suite}: the worst of these rows is {mean.worst_row}, with {shown(mean.worst_advantage)}×")
     for result in results:
         for system, notes in result.notes.items():
             err.print(f"{result.row.name} on {system}: {' '.join(dict.fromkeys(notes))}", markup=False)
@@ -70,7 +71,8 @@ def _line(result: Result, system: str) -> dict[str, Text]:
     verdicts = [
         _verdict(_target_text(result, target), reached)
         for target in row.targets
-        if (target.against or OURS) == system and (reached := result.reached(target)) is not None
+        if system == (OURS if target.against in ("", BEST) else target.against)
+        and (reached := result.reached(target)) is not None
     ]
     return {
         "benchmark": Text(row.title if system == row.systems[0].label else ""),
@@ -114,6 +116,8 @@ def _amount(row: Row, figure: str, amount: float) -> str:
 
 def _target_text(result: Result, target: Target) -> str:
     name = "" if target.figure == VALUE else f"{_figure_name(target.figure)} "
+    if target.against == BEST and (advantage := result.advantage(BEST, target.figure)):
+        return f"{name}{shown(advantage)}× {BEST}, ≥ {target.bound:.3g}×"
     if target.against:
         return f"{name}≥ {target.bound:.3g}×"
     sign = "≥" if result.more_is_better(target.figure) else "≤"

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from benchmarks.figures import Figures, ratio
-from benchmarks.rows import OTHER, OURS, VALUE, Row, Target
+from benchmarks.rows import BEST, OTHER, OURS, VALUE, Row, Target
 
 Outcome = Literal["measured", "unfinished", "failed"]
 
@@ -64,6 +64,9 @@ class Result:
 
     def advantage(self, system: str, figure: str = VALUE) -> float | None:
         """How many times better ftray is than another system; None unless both have the figure."""
+        if system == BEST:
+            found = [self.advantage(each.label, figure) for each in self.row.systems if each.name != OTHER]
+            return min((each for each in found if each is not None), default=None)
         ours = self.figures(OURS, figure)
         theirs = self.figures(system, figure)
         if ours is None or theirs is None or system == OURS:
@@ -91,6 +94,8 @@ class Mean(NamedTuple):
     rows: int
     advantage: float
     target: float
+    worst_row: str
+    worst_advantage: float
 
 
 def means(results: Sequence[Result]) -> Iterator[Mean]:
@@ -98,6 +103,8 @@ def means(results: Sequence[Result]) -> Iterator[Mean]:
     suites = {result.row.suite.name: result.row.suite for result in results}
     for name, suite in suites.items():
         for system, target in suite.mean_targets.items():
-            found = [result.advantage(system) for result in results if result.row.suite.name == name]
-            if advantages := [each for each in found if each]:
-                yield Mean(name, system, len(advantages), statistics.geometric_mean(advantages), target)
+            counted = [result for result in results if result.row.suite.name == name and result.row.in_mean]
+            if found := {each.row.name: advantage for each in counted if (advantage := each.advantage(system))}:
+                worst = min(found, key=found.__getitem__)
+                mean = statistics.geometric_mean(found.values())
+                yield Mean(name, system, len(found), mean, target, worst, found[worst])

@@ -12,6 +12,8 @@ from typing import Any
 OURS = "ftray"
 OTHER = "other"
 """The name of another commit of ftray, as a system."""
+BEST = "the best alternative"
+"""Stands for a row's best other system, in a target."""
 VALUE = "value"
 """The main figure of a sample, in the row's unit. For every further figure, less is better."""
 
@@ -88,7 +90,7 @@ class Target:
     bound: float
     """With `against`, the factor by which ftray should be better. Otherwise the worst acceptable figure."""
     against: str = ""
-    """The label of another system in the row."""
+    """The label of another system in the row, or `BEST`."""
     figure: str = VALUE
 
 
@@ -117,6 +119,8 @@ class Row:
     """A name that selects several rows."""
     default: bool = True
     """False if the row runs only when it or its group is named."""
+    in_mean: bool = True
+    """False if the row does not count in its suite's geometric mean."""
     repeats: int = 1
     fresh: bool = True
     """True if each sample needs a child of its own, False if one child takes several."""

@@ -85,8 +85,12 @@ class Runner:
     """Called with the row and the system before each child starts."""
 
     def measure(self, row: Row) -> Result:
-        """Measures a row on all its systems. A system that fails gets no further turn, and the result has its error."""
+        """Measures a row on all its systems. A system that fails gets no further turn, and the result has its error.
+
+        If checksums differ, every system that gave one has failed, since any of them may be the wrong one.
+        """
         result = Result(row)
+        checksums: set[tuple[str, str]] = set()
         if row.prepare:
             self.on_step(f"{row.name}: preparing")
             try:
@@ -104,6 +108,11 @@ class Runner:
                 result.errors[label] = str(error)
             else:
                 result.add(label, answers.samples, answers.notes, answers.unfinished)
+                if answers.checksum is not None:
+                    checksums.add((label, answers.checksum))
+        if len({checksum for _, checksum in checksums}) > 1:
+            found = ", ".join(f"{label} gave {checksum!r:.200}" for label, checksum in sorted(checksums))
+            result.errors = {label: f"the checksums differ: {found}" for label, _ in checksums} | result.errors
         return result
 
     def _run_child(self, row: Row, turn: Turn, driver: str) -> Answers:

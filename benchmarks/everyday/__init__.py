@@ -1,5 +1,6 @@
-"""The suite `everyday`: programs with pools and queues, beside the standard library and joblib.
+"""The suite `everyday`: whole scripts with pools and queues, beside the standard library, joblib and mpire.
 
-Each program takes a `Run`, times its work with it, and checks its result. Libraries are imported inside the programs,
-and `Run` only as a type, so that a worker imports only what its program needs.
+Each module but `rows` and `run` is an ordinary script, which imports nothing from here and prints a checksum of its
+result. Its function `compute` does the parallel work with the tool that the script was written for, and each
+`compute_with_SYSTEM` does the same in the natural way of another tool. `run.py` makes each system's script from these.
 """

@@ -1,45 +1,62 @@
 """The rows of the suite `everyday`. docs/benchmarks.md shows all of them.
 
-Role: pure data. A row has the name of its function, which is in the module for its alternative.
+Role: pure data. A row has the name of its script, and its group is the interface that ftray replaces in it.
 """
 
 from __future__ import annotations
 
-from benchmarks.rows import COMPARISONS, FTRAY, Row, Suite, System
+from dataclasses import replace
+
+from benchmarks.rows import BEST, COMPARISONS, FTRAY, Row, Suite, System, Target
 
 SUITE = Suite(
-    "everyday", "programs with pools and queues, beside the standard library and joblib", "run:measure", COMPARISONS
+    "everyday",
+    "whole scripts with pools and queues, beside the standard library, joblib and mpire",
+    "run:measure",
+    COMPARISONS,
+    mean_targets={BEST: 1.3},
 )
 MULTIPROCESSING = System("multiprocessing")
 FUTURES = System("concurrent.futures")
 JOBLIB = System("joblib")
-MODULES = {MULTIPROCESSING.name: "pools", FUTURES.name: "executors", JOBLIB.name: "loops"}
+MPIRE = System("mpire")
+ALTERNATIVES = {
+    "pool": (MULTIPROCESSING, JOBLIB, MPIRE),
+    "executor": (FUTURES, JOBLIB, MPIRE),
+    "joblib": (MULTIPROCESSING, JOBLIB, MPIRE),
+    "queue": (MULTIPROCESSING,),
+}
 
 
-def _program(function: str, title: str, alternative: System = MULTIPROCESSING, repeats: int = 3) -> Row:
-    program = f"{MODULES[alternative.name]}:{function}"
-    return Row(SUITE, function, title, program, systems=(FTRAY, alternative), repeats=repeats, timeout_s=300)
+def _script(name: str, group: str, title: str, speed_min: float = 0.9) -> Row:
+    return Row(
+        SUITE,
+        name,
+        title,
+        f"{name}:compute",
+        systems=(FTRAY, *ALTERNATIVES[group]),
+        targets=(Target(speed_min, BEST),),
+        group=group,
+        repeats=3,
+        timeout_s=120,
+    )
 
 
 ROWS = (
-    _program("map_integers", "`Pool.map`, a million integers"),
-    _program("imap_integers", "`Pool.imap`, 20,000 integers"),
-    _program("imap_records", "`Pool.imap`, 150 lists of 5,000 dicts"),
-    _program("map_frames", "`Pool.map`, 60 pandas frames"),
-    _program("map_images", "`Pool.map`, 600 images of 0.8 MB", repeats=1),
-    _program("map_generations", "`Pool.map`, 500 rounds of 50 items"),
-    _program("starmap_darts", "`Pool.starmap`, estimating pi"),
-    _program("imap_lines", "`Pool.imap`, 15,000 lines of JSON"),
-    _program("imap_signals", "`Pool.imap`, 40 arrays of 4 MB both ways"),
-    _program("unordered_words", "`Pool.imap_unordered`, a word count"),
-    _program("async_calls", "`Pool.apply_async`, 10,000 calls"),
-    _program("executor_primes", "executor, 5,000 tests for primes", FUTURES),
-    _program("executor_checksums", "executor, 200 checksums of 1 MB", FUTURES),
-    _program("executor_steps", "executor, 2,000 dependent calls", FUTURES),
-    _program("grid_search", "scikit-learn's grid search", JOBLIB),
-    _program("short_loops", "30 short `Parallel` loops", JOBLIB),
-    _program("long_loop", "`Parallel`, 30,000 short calls", JOBLIB),
-    _program("array_windows", "`Parallel`, 400 windows of one array", JOBLIB),
-    _program("queue_items", "10,000 items through a `Queue`", repeats=1),
-    _program("shared_table", "200 lookups in a large shared dict"),
+    _script("global_table", "pool", "`Pool.map`, a large table in a global"),
+    _script("initializer_model", "pool", "`Pool.map`, a model from an initializer"),
+    _script("pandas_groups", "pool", "`Pool.map`, 300 pandas frames"),
+    _script("short_rounds", "pool", "`Pool.map`, 400 short rounds"),
+    _script("uneven_map", "pool", "`Pool.map`, uneven work"),
+    _script("even_starmap", "pool", "`Pool.starmap`, estimating pi"),
+    _script("large_arrays", "pool", "`Pool.imap`, 100 arrays of 4 MB both ways"),
+    _script("tiny_calls", "pool", "`Pool.imap`, 150,000 lines of JSON"),
+    _script("many_dicts", "pool", "`Pool.imap`, 150 lists of 5,000 dicts", speed_min=1.0),
+    _script("executor_map", "executor", "executor, 40,000 tests for primes"),
+    _script("executor_submit", "executor", "executor, compressing 80 blocks of 1 MB"),
+    _script("joblib_texts", "joblib", "`Parallel`, 60,000 short texts"),
+    _script("joblib_windows", "joblib", "`Parallel`, 380 windows of one array"),
+    _script("sklearn_search", "joblib", "scikit-learn's grid search"),
+    replace(_script("ten_numbers", "pool", "`Pool.map`, ten numbers"), targets=(Target(0.1),), in_mean=False),
+    replace(_script("bounded_queue", "queue", "100,000 items through a `Queue`"), targets=(), in_mean=False),
 )

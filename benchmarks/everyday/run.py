@@ -1,72 +1,57 @@
-"""Runs an everyday program in a child of the runner, on ftray or on the tool that it was written for.
+"""Writes an everyday script for one system, and times it from the start of its process to the exit.
 
-Role: shell. The time leaves out `ftray.init()`, which a script pays once.
+Role: shell, standard library only. The script is rewritten as a user would edit it, so that it imports only its own
+system, also in workers that import it again.
 """
 
 from __future__ import annotations
 
-import importlib
-import multiprocessing.pool
+import re
+import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Executor, ProcessPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any
+from pathlib import Path
 
-import ftray
-from benchmarks.checks import check
-from benchmarks.processes import CPUS, pin_to_cpus
-from benchmarks.protocol import Recorder, Request, load
-from ftray.util.executor import FtrayExecutor
-from ftray.util.multiprocessing import Pool
+from benchmarks.processes import pin_to_cpus
+from benchmarks.protocol import Recorder, Request
+from benchmarks.rows import OURS
+
+TOOL_IMPORT = r"^from (multiprocessing|concurrent\.futures|joblib) import .*\n"
+FTRAY_EXECUTOR = "from ftray.util.executor import FtrayExecutor as ProcessPoolExecutor"
+FTRAY_EDITS = {
+    r"^from multiprocessing import Pool$": "from ftray.util.multiprocessing import Pool",
+    r"^from concurrent\.futures import ProcessPoolExecutor, (.*)$": (
+        rf"{FTRAY_EXECUTOR}\nfrom concurrent.futures import \1"
+    ),
+    r"^from concurrent\.futures import ProcessPoolExecutor$": FTRAY_EXECUTOR,
+    r"^from joblib import .*$": r"\g<0>\nfrom ftray.util.joblib import register_ftray\nregister_ftray()",
+    r'parallel_config\("loky"': 'parallel_config("ftray"',
+}
 
 
-@dataclass
-class Run:
-    """A program's argument: its side of the comparison, its scale, and the means to time itself."""
-
-    on_ftray: bool
-    scale: float
-    seconds: float = 0.0
-    fork = multiprocessing.get_context("fork")
-    """The standard library's fastest way to start workers."""
-
-    def scaled(self, count: int) -> int:
-        return max(2, round(count * self.scale))
-
-    @contextmanager
-    def timed(self) -> Iterator[None]:
-        started = time.perf_counter()
-        yield
-        self.seconds = time.perf_counter() - started
-
-    def pool(self) -> Any:
-        return Pool(CPUS) if self.on_ftray else multiprocessing.pool.Pool(CPUS, context=self.fork)
-
-    def executor(self) -> Executor:
-        return FtrayExecutor(CPUS) if self.on_ftray else ProcessPoolExecutor(CPUS, self.fork)
-
-    def map_in_pool(self, method: str, function: Callable[[Any], Any], items: Sequence[Any]) -> None:
-        """Times a new pool's `map` or `imap`, and checks the results."""
-        with self.timed(), self.pool() as pool:
-            found = list(getattr(pool, method)(function, items))
-        check("the results", found, [function(item) for item in items])
-
-    def joblib_backend(self) -> Any:
-        """A context manager that selects this side's backend."""
-        import joblib
-
-        if self.on_ftray:
-            importlib.import_module("ftray.util.joblib").register_ftray()
-        return joblib.parallel_config(backend="ftray" if self.on_ftray else "loky", n_jobs=CPUS)
+def script_for(name: str, system: str, scale: float) -> str:
+    """The source of a script as a system runs it."""
+    source = Path(__file__).with_name(f"{name}.py").read_text(encoding="utf-8")
+    source = source.replace("SCALE = 1.0", f"SCALE = {scale}")
+    if f"def compute_with_{system}(" in source:
+        source = re.sub(TOOL_IMPORT, "", source, flags=re.MULTILINE)
+        return re.sub(r"(?<!def )\bcompute\(", f"compute_with_{system}(", source)
+    if system == OURS:
+        for pattern, replacement in FTRAY_EDITS.items():
+            source = re.sub(pattern, replacement, source, flags=re.MULTILINE)
+    return source
 
 
 def measure(request: Request, recorder: Recorder) -> None:
     pin_to_cpus()
-    run = Run(request.system == "ftray", request.scale)
-    program = load(request.program)
-    if run.on_ftray:
-        ftray.init(num_cpus=CPUS)
-    program(run, **request.arguments)
-    recorder.sample(run.seconds)
+    name = request.program.partition(":")[0].rpartition(".")[2]
+    script = Path(f"{name}.py")
+    script.write_text(script_for(name, request.system, request.scale), encoding="utf-8")
+    # With a pipe, the time would include helper processes that hold it open after the script's exit.
+    printed = Path("printed")
+    with printed.open("wb") as output:
+        started = time.perf_counter()
+        subprocess.run([sys.executable, script], stdout=output, check=True)
+        seconds = time.perf_counter() - started
+    recorder.checksum(printed.read_text(encoding="utf-8").strip())
+    recorder.sample(seconds)

@@ -7,6 +7,7 @@ The README gives the range over all rows of a kind, and leaves the kind out unle
 from __future__ import annotations
 
 import re
+import statistics
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -67,6 +68,17 @@ def _section(section: Section, results: Results) -> Iterator[str]:
     if rows:
         yield from (f"## {section.title}", textwrap.fill(section.method, 120))
         yield _table(("benchmark", "speed", "ftray", "alternatives"), rows)
+    if section.has_mean:
+        yield from _mean([row for row in section.rows if row.in_mean], results)
+
+
+def _mean(rows: Sequence[Row], results: Results) -> Iterator[str]:
+    """A paragraph with the mean speed and the slowest row, if all rows were measured."""
+    speeds = {row.title: speed for row in rows if (speed := results.speed(row))}
+    if len(speeds) == len(rows):
+        mean = times(statistics.geometric_mean(speeds.values()))
+        slowest = min(speeds, key=speeds.__getitem__)
+        yield f"The geometric mean of {len(rows)} rows is {mean}. The slowest is {slowest}: {times(speeds[slowest])}."
 
 
 def _losses(results: Results) -> Iterator[tuple[str, str, str]]:
@@ -105,10 +117,12 @@ def page(results: Results) -> str:
 
 def headlines(results: Results) -> Iterator[tuple[str, str, str]]:
     for title, rows, systems in HEADLINES:
-        speeds = [speed for row in rows for system, speed in results.speeds(row).items() if system in systems]
+        found = [[speed for system, speed in results.speeds(row).items() if system in systems] for row in rows]
+        speeds = [min(each) for each in found if each]
         if len(speeds) == len(rows):
             span = " to ".join(dict.fromkeys([times(min(speeds)), times(max(speeds))]))
-            yield title, " or ".join(NAMES.get(each, each) for each in systems), span
+            *others, last = (NAMES.get(each, each) for each in systems)
+            yield title, f"the best of {', '.join(others)} and {last}" if others else last, span
 
 
 def readme_with(results: Results, readme: str) -> str:

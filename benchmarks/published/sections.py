@@ -24,6 +24,7 @@ class Section:
     method: str
     rows: Sequence[Row]
     whole_programs: bool = True
+    has_mean: bool = False
 
 
 def _named(rows: Sequence[Row], names: str) -> list[Row]:
@@ -37,11 +38,13 @@ def _grouped(rows: Sequence[Row], *groups: str) -> list[Row]:
 
 EVERYDAY = Section(
     "everyday",
-    "Everyday programs on one machine",
-    "These programs run on the standard library's forked pools or joblib's default backend, and on ftray's "
-    "replacements for them. The time includes the start of the pool and its workers' imports. It leaves out "
-    "`ftray.init()`, which a script pays once and the alternatives do not need.",
+    "Everyday scripts on one machine",
+    "Each row is a whole script with two workers, timed from the start of its process to the exit. On ftray it differs "
+    "from the original only in its import, or in the name of joblib's backend; the queue's producer is a task. The "
+    "other tools do the same work in their own natural way, with their default start method. All must print the same "
+    "checksum. The mean leaves out the queue, and the ten numbers, which show the cost of the start alone.",
     everyday.ROWS,
+    has_mean=True,
 )
 DASK = Section(
     "dask",
@@ -91,13 +94,17 @@ OPERATIONS = Section(
 SECTIONS = (EVERYDAY, DASK, SORTS, SPOT, RECOVERY, OPERATIONS)
 
 HEADLINES = (
-    ("everyday programs with pools and queues", EVERYDAY.rows, ("multiprocessing", "concurrent.futures", "joblib")),
+    (
+        "scripts with pools and queues, from start to exit",
+        EVERYDAY.rows,
+        ("multiprocessing", "concurrent.futures", "joblib", "mpire"),
+    ),
     ("Dask's arrays and frames", DASK.rows, ("dask",)),
     ("sorting 2 GB with a store of 400 MB", SORTS.rows, ("ray",)),
     ("recovering from a killed worker or actor", _named(micro.ROWS, "retry restart"), ("ray",)),
     ("empty tasks and actor calls", _named(micro.ROWS, "tasks-sync tasks-1000 calls-sync calls-1000"), ("ray",)),
 )
-"""The README's table: a kind of work, all rows of that kind, and the systems to compare with."""
+"""The README's table: a kind of work, all rows of that kind, and the systems, of which each row's best counts."""
 
 
 def _as_published(row: Row, section: Section) -> Row:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -13,14 +14,15 @@ from benchmarks.runner import SOURCE
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("name", ["map_integers", pytest.param("everyday", marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", ["ten_numbers", pytest.param("everyday", marks=pytest.mark.long)])
 def test_a_trial_writes_its_page_and_leaves_the_manual_alone(name: str, tmp_path: Path) -> None:
     published = (SOURCE / "docs" / "benchmarks.json").read_bytes()
-    assert main([f"published/{name}", "--scale=0.01", f"--out={tmp_path}"]) == 0
+    systems = ["ftray", *filter(find_spec, ("multiprocessing", "concurrent.futures", "joblib", "mpire"))]
+    systems = [each for each in systems if name == "everyday" or each != "concurrent.futures"]
+    assert main([f"published/{name}", "--scale=0.01", f"--systems={','.join(systems)}", f"--out={tmp_path}"]) == 0
     for outcomes in json.loads((tmp_path / "benchmarks.json").read_text())["rows"].values():
-        [ours], [theirs] = outcomes.values()
-        assert ours > 0 and theirs > 0
-    assert "| `Pool.map`, a million integers |" in (tmp_path / "benchmarks.md").read_text("utf-8")
+        assert len(outcomes) > 1 and all(seconds > 0 for [seconds] in outcomes.values())
+    assert "| `Pool.map`, ten numbers |" in (tmp_path / "benchmarks.md").read_text("utf-8")
     assert (SOURCE / "docs" / "benchmarks.json").read_bytes() == published
 
 

@@ -31,6 +31,10 @@ def hang(request, recorder):
     subprocess.Popen(["sleep", "600"], start_new_session=True)
     time.sleep(600)
 
+def checksum(request, recorder):
+    recorder.checksum(request.system)
+    recorder.sample(1)
+
 def version(request, recorder):
     recorder.note(f"{ftray.VERSION} {os.path.exists(ftray.__path__[0] + '/../benchmarks/child.py')}")
     recorder.sample(request.repeat)
@@ -64,6 +68,13 @@ def test_a_system_that_fails_says_why_and_gets_no_further_turn() -> None:
     assert result.samples == {"ftray": [{"value": 0}, {"value": 1}]}
     assert result.errors["broken"].startswith("it failed with exit code 1\n")
     assert result.errors["broken"].endswith("ValueError: a planted mistake")
+
+
+def test_systems_must_give_the_same_checksum() -> None:
+    row = replace(ROW, program="programs:checksum", systems=(FTRAY, System("same", runs_on="ftray")))
+    assert not Runner().measure(row).errors
+    result = Runner().measure(replace(row, systems=(FTRAY, System("b"))))
+    assert result.ftray_failed and result.errors["b"] == "the checksums differ: b gave 'b', ftray gave 'ftray'"
 
 
 def test_nothing_is_measured_after_a_failed_preparation() -> None:

@@ -67,8 +67,22 @@ def test_the_table_tells_reached_targets_from_missed_ones_and_from_failures() ->
         "| actor calls, one by one | ftray | 4,000 /s | | | | ≥ 4,000 /s: reached |",
         "| | ray | 2,000 /s | | 2.00× | | ≥ 4×: missed |",
         "memory: ftray's advantage over dask, as the geometric mean of 1 rows, is 0.50×; ≥ 1.5×: missed",
+        "memory: the worst of these rows is join, with 0.50×",
     ]
     assert "groupby on dask: it broke" in err.getvalue() and "calls-sync on ray: a notice\n" in err.getvalue()
+
+
+def test_everyday_scripts_are_compared_with_the_best_alternative_of_each_row() -> None:
+    rows = catalog.select(["everyday/uneven_map", "everyday/tiny_calls", "everyday/ten_numbers"])
+    seconds = [{"joblib": 8, "mpire": 9}, {"joblib": 3, "mpire": 0.5}, {"mpire": 0.01}]
+    results = [
+        Result(row, {system: [{"value": value}] for system, value in {"ftray": 1, **others}.items()})
+        for row, others in zip(rows, seconds)
+    ]
+    out = io.StringIO()
+    report.print_results(results, ABOUT, Console(file=out, force_terminal=False), Console(file=io.StringIO()))
+    assert "0.50× the best alternative, ≥ 0.9×: missed" in out.getvalue()
+    assert "geometric mean of 2 rows, is 2.00×" in out.getvalue() and "is tiny_calls, with 0.50×" in out.getvalue()
 
 
 def test_the_table_fits_a_terminal() -> None:

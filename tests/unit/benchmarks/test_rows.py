@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import catalog
 from benchmarks.command import main, make_parser, plan
-from benchmarks.rows import DASK, FTRAY, OTHER, RAY, Row, Suite
+from benchmarks.rows import BEST, DASK, FTRAY, OTHER, RAY, Row, Suite
 from benchmarks.runner import SOURCE, environment_of, turns
 from benchmarks.spot import losses
 
@@ -41,7 +41,7 @@ def test_names_are_unique_and_targets_name_systems_of_their_row() -> None:
     for row in ALL_ROWS:
         labels = [system.label for system in row.systems]
         assert "ftray" in labels and len(set(labels)) == len(labels), row.path
-        assert {target.against for target in row.targets} <= {"", OTHER, *labels}, row.path
+        assert {target.against for target in row.targets} <= {"", BEST, OTHER, *labels}, row.path
 
 
 def test_the_makefile_can_install_the_environment_of_each_suite() -> None:
@@ -89,6 +89,7 @@ def test_options_change_the_rows_that_they_fit() -> None:
         ("spot --systems other", "no selected row has the system 'other'"),
         ("spot --set store_mb=1", "no setting 'store_mb'"),
         ("spot --scale 0", "not a positive number"),
+        ("spot --python no-such-python", "is not a program"),
         ("spot --resume", "--resume needs"),
         ("spot published", "cannot be combined"),
         ("spot --other no-such-commit", "neither a checkout of ftray nor a commit"),

@@ -56,6 +56,13 @@ def test_a_headline_is_the_range_of_all_rows_of_its_kind() -> None:
     assert list(headlines(RESULTS)) == [("sorting 2 GB with a store of 400 MB", "Ray", "3.0× to 20×")]
 
 
+def test_everyday_scripts_have_a_mean_and_a_headline_against_the_best_alternative() -> None:
+    rows = {row.name: {"ftray": [1.0], "joblib": [9], "mpire": [2 if row.in_mean else 0.5]} for row in EVERYDAY.rows}
+    results = Results("Made up.", {}, rows)
+    assert "rows is 2.0×. The slowest is" in page(results)
+    assert [span for _, _, span in headlines(results)] == ["0.50× to 2.0×"]
+
+
 def test_the_chart_has_the_whole_programs() -> None:
     texts = set(ElementTree.fromstring(chart(RESULTS)).itertext())
     assert {"0.50×", "2.0×", "3.0×", "20×"} <= texts and "0.80×" not in texts
