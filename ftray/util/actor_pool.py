@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import operator
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic
@@ -25,10 +25,12 @@ from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
 from ftray.base import system
+from ftray.base.serialization.reductions import SCALARS
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
-from ftray.exceptions import ActorDiedError, FtrayError, GetTimeoutError
+from ftray.exceptions import ActorDiedError, FtrayError, GetTimeoutError, SerializationError
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.arrivals import Arrivals
+from ftray.util.pool_values import pack, unpack
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -107,7 +109,7 @@ class ActorPool(Generic[V]):
         self._done.clear()
         self._next_return = self._next_index
         for value in values:
-            self.submit(fn, value)
+            self._submit(fn, value, may_change=not isinstance(values, Sequence))
         end = self._next_index + len(self._queue)
 
         def take_first() -> Any:
@@ -124,14 +126,26 @@ class ActorPool(Generic[V]):
     def submit(self, fn: Fn[V], value: V) -> None:
         """Calls `fn(actor, value)` on an idle actor, now or as soon as there is one.
 
-        If `fn` runs now, its exception is raised here and the actor stays idle. Otherwise `get_next` raises it.
+        If `fn` runs now, its exception is raised here and the actor stays idle. Otherwise `get_next` raises it, and
+        `fn` gets a copy of the value as it is now.
         """
+        self._submit(fn, value, may_change=True)
+
+    def _submit(self, fn: Fn[V], value: V, may_change: bool) -> None:
         if not callable(fn):
             raise TypeError(f"fn must be a function of an actor and a value, not {type(fn).__name__}")
         if self._idle and not self._queue:
             self._start(fn, value)
         else:
-            self._queue.append((fn, value))
+            is_copied = may_change and type(value) not in SCALARS and not isinstance(value, ObjectRef | ActorHandle)
+            self._queue.append(self._with_copy(fn, value) if is_copied else (fn, value))
+
+    def _with_copy(self, fn: Fn[V], value: V) -> tuple[Fn[V], Any]:
+        """A value that cannot be pickled is only for `fn` itself, and stays as it is."""
+        try:
+            return lambda actor, packed: fn(actor, unpack(packed)), pack(self._core, value, "value")
+        except SerializationError:
+            return fn, value
 
     def _start(self, fn: Fn[V], value: V) -> None:
         actor = self._idle[-1]

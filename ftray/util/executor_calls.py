@@ -4,7 +4,11 @@ Role: runs inside tasks, and defines the names that both sides share. A function
 those bytes, so only the arguments are new in each call. A stateful callable (a bound method, a closure, a callable
 object) is sent as a value with every call.
 
-Rules: all caches are bounded, because a worker serves many executors.
+Rules:
+- All caches are bounded, because a worker serves many executors. What a call inherits is undone after it.
+- An executor with an initializer has workers of its own: its environment has a unique `EXECUTOR_VARIABLE`. As in a
+  pool's worker, functions of the main script share their globals there.
+- `call` and `call_chunk` serve checkpointed calls, which are named by their arguments and so inherit nothing.
 
 Rejected: exporting each function as its own remote function (a program that submits closures would fill the GCS, and an
 initializer would have no place to run).
@@ -14,47 +18,58 @@ from __future__ import annotations
 
 import functools
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
-from types import FunctionType, MethodType
+from collections.abc import Callable
 from typing import Any
 
 from ftray.base import system
-from ftray.base.serialization.by_value import arrivals_of
+from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import deserialize
+from ftray.base.serialization.reductions import SCALARS
 from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately
+from ftray.runtime_env import decode, encode
+from ftray.util.inheritance import Heir, Share
+from ftray.util.pool_values import Packed, sent, unpack, writable
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""
-EXECUTORS_MAX = 64
-"""Number of executors whose initializer run a worker remembers."""
+EXECUTORS_MAX = 8
+"""Number of executors whose state a worker remembers."""
+EXECUTOR_VARIABLE = "FTRAY_EXECUTOR"
 
-_functions: OrderedDict[tuple[bytes, bytes], Callable[..., Any]] = OrderedDict()
-_initialized: OrderedDict[bytes, Callable[..., Any] | BaseException] = OrderedDict()
-"""Each executor's initializer, once it has run here, or the exception that it raised."""
-
-
-class _InitializedClass:
-    """What an initializer has assigned to a class of the main script. Each pickle with that class overwrites it."""
-
-    def __init__(self, cls: type, before: dict[str, Any]) -> None:
-        self._cls = cls
-        self._arrivals = arrivals_of(cls)
-        self._assigned = {name: value for name, value in vars(cls).items() if before.get(name, value) is not value}
-
-    def restore(self) -> None:
-        if self._arrivals != arrivals_of(self._cls):
-            self._arrivals = arrivals_of(self._cls)
-            for name, value in self._assigned.items():
-                setattr(self._cls, name, value)
+_functions: OrderedDict[bytes, Callable[..., Any]] = OrderedDict()
 
 
-_classes: dict[bytes, list[_InitializedClass]] = {}
-"""The classes that each initializer in `_initialized` uses."""
-_directories: dict[bytes, str] = {}
-"""The directory that each initializer has entered, if any. The worker leaves it before each task."""
+class _Served:
+    """What a worker keeps for one executor."""
+
+    def __init__(self) -> None:
+        self.heir = Heir()
+        self._is_initialized = False
+        self._failure: BaseException | None = None
+        self._directory = ""
+        """The directory that the initializer has entered, if any. The worker leaves it before each task."""
+
+    def initialize(self, initializer: Packed, share: Share) -> None:
+        """Runs the initializer, unless it has run. Raises InitializerFailed."""
+        if not self._is_initialized:
+            _reserve_worker()
+            directory = current_directory()
+            try:
+                self.heir.enter(share, lambda: _run_initializer(*unpack(initializer)))
+            except (Exception, SystemExit) as error:
+                self._failure = error
+            self._is_initialized = True
+            self._directory = "" if current_directory() == directory else current_directory()
+        elif self._directory:
+            system.chdir(self._directory)
+        if self._failure is not None:
+            raise InitializerFailed("the executor's initializer failed in this worker") from self._failure
+
+
+_served: OrderedDict[bytes, _Served] = OrderedDict()
 
 
 class InitializerFailed(Exception):
@@ -62,40 +77,54 @@ class InitializerFailed(Exception):
 
 
 def call(function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Runs one call of an executor that has no initializer."""
-    return _prepared(b"", function)(*args, **kwargs)
+    """Runs one call. An array that is itself an argument arrives as that of a task does."""
+    if kwargs or not SCALARS.issuperset(map(type, args)):
+        args, kwargs = tuple(map(writable, args)), {name: writable(each) for name, each in kwargs.items()}
+    return _prepared(function)(*args, **kwargs)
 
 
 def call_chunk(function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
     """Runs several calls of one function in one task. Returns the results or raises the first error."""
-    function = _prepared(b"", function)
+    function = _prepared(function)
     with SeparateCalls(chunk) as calls:
         return [function(*args) for args in calls]
 
 
-def call_initialized(key: bytes, initializer: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Runs one call of an executor that has an initializer. `initializer` is the pickled function and arguments, or a
-    list with a reference to that pickle."""
-    initialized = _initialize(key, initializer)
-    _share_globals(initialized, (function, *args, *kwargs.values()))
-    return _prepared(key, function)(*args, **kwargs)
+def call_inheriting(key: bytes, setup: Any, share: Share, is_chunk: bool, /, *args: Any, **kwargs: Any) -> Any:
+    """Runs `call` or `call_chunk` for the executor `key`. `setup` is None, or begins with its initializer and the share
+    of that."""
+    if (served := _served.get(key)) is None:
+        served = _served[key] = _Served()
+        if len(_served) > EXECUTORS_MAX:
+            _served.popitem(last=False)
+    try:
+        if setup is not None:
+            served.initialize(*setup[:2])
+        served.heir.enter(share)
+        result = call_chunk(*args) if is_chunk else call(*args, **kwargs)
+        return result if type(result) in SCALARS else sent(result)
+    finally:
+        if setup is None:
+            served.heir.leave()
 
 
-def call_chunk_initialized(key: bytes, initializer: Any, function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
-    """Like `call_chunk`, for an executor that has an initializer."""
-    initialized = _initialize(key, initializer)
-    _share_globals(initialized, (function, *(each for args in chunk for each in args)))
-    function = _prepared(key, function)
-    with SeparateCalls(chunk) as calls:
-        return [function(*args) for args in calls]
+def _reserve_worker() -> None:
+    """Tasks that this worker submits get its environment. Without the variable, they run in other workers."""
+    share_globals()
+    runtime = get_core().runtime
+    environment = decode(runtime.environment)
+    environment["env_vars"] = {name: text for name, text in environment.env_vars().items() if name != EXECUTOR_VARIABLE}
+    runtime.environment = encode(environment)
 
 
-def _prepared(key: bytes, function: Any) -> Any:
+def _run_initializer(function: Callable[..., Any], args: tuple[Any, ...]) -> None:
+    run_separately("initializer", _prepared(function), *args)
+
+
+def _prepared(function: Any) -> Any:
     """Loads a function that is a pickle. Makes errors and logs name it rather than the wrapper."""
     if type(function) is bytes:
-        function = _loaded(key, function)
-    for each in _classes.get(key, ()):
-        each.restore()
+        function = _loaded(function)
     context = current_task.get()
     if context is not None:
         context.function_name = name_of(function)
@@ -110,90 +139,12 @@ def name_of(function: Any) -> str:
     return name if isinstance(name, str) and name else type(function).__name__
 
 
-def _loaded(key: bytes, data: bytes) -> Callable[..., Any]:
-    function = _functions.get((key, data))
+def _loaded(data: bytes) -> Callable[..., Any]:
+    function = _functions.get(data)
     if function is None:
         made: Callable[..., Any] = deserialize(data)
         get_core().functions.versions.on_loaded(made, data)
-        initializer = _initialized.get(key)
-        if callable(initializer):
-            _share_globals(initializer, (made,))
-        function = _functions[key, data] = made
+        function = _functions[data] = made
         if len(_functions) > FUNCTIONS_MAX:
             _functions.popitem(last=False)
     return function
-
-
-def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
-    """Runs the executor's initializer once in this worker, and returns it. Raises InitializerFailed."""
-    done = _initialized.get(key)
-    if done is None:
-        if type(initializer) is list:
-            import ftray
-
-            initializer = ftray.get(initializer[0])
-        function: Any = None
-        try:
-            function, args = deserialize(initializer)
-            before = {cls: dict(vars(cls)) for cls in _classes_of(function)}
-            directory = current_directory()
-            run_separately("initializer", _prepared(key, function), *args)
-            if current_directory() not in (directory, ""):
-                _directories[key] = current_directory()
-            _classes[key] = [_InitializedClass(*each) for each in before.items()]
-            done = function
-        except (Exception, SystemExit) as error:
-            done = error
-        _initialized[key] = done
-        if len(_initialized) > EXECUTORS_MAX:
-            oldest = _initialized.popitem(last=False)[0]
-            _classes.pop(oldest, None)
-            _directories.pop(oldest, None)
-    elif key in _directories:
-        system.chdir(_directories[key])
-    if isinstance(done, BaseException):
-        raise InitializerFailed("the executor's initializer failed in this worker") from done
-    return done
-
-
-def _classes_of(initializer: Any) -> list[type]:
-    """The classes that an initializer names or is a method of, as far as they were sent by value."""
-    used: list[Any] = [getattr(initializer, "__self__", None)]
-    used += [value for variables in _globals_of(initializer, "") for value in variables.values()]
-    return [each for each in used if issubclass(type(each), type) and arrivals_of(each)]
-
-
-def _share_globals(initializer: Any, things: Iterable[Any]) -> None:
-    """Copies the initializer's globals to functions and methods from the same script.
-
-    Functions and classes of the main script are pickled by value, each with a copy of the globals that it uses. All
-    others are pickled by reference and share their module's globals.
-    """
-    for ours in _globals_of(initializer, ""):
-        module = ours.get("__name__")
-        for thing in things:
-            if type(thing) not in _DATA:
-                for theirs in _globals_of(thing, module):
-                    if ours is not theirs and theirs.get("__name__") == module:
-                        theirs.update({name: value for name, value in ours.items() if name[:2] != "__"})
-
-
-def _globals_of(thing: Any, module: Any) -> list[dict[str, Any]]:
-    """The global variables of a function, or of the methods of an object whose class is from `module`."""
-    while isinstance(thing, functools.partial):
-        thing = thing.func
-    if isinstance(thing, MethodType):
-        thing = thing.__func__
-    if type(thing) is _CACHED_FUNCTION:
-        thing = thing.__wrapped__
-    if isinstance(thing, FunctionType):
-        return [thing.__globals__]
-    kind = thing if isinstance(thing, type) else type(thing)
-    if kind.__module__ != module:
-        return []
-    methods = [each for base in kind.__mro__ for each in vars(base).values() if isinstance(each, FunctionType)]
-    return list({id(each.__globals__): each.__globals__ for each in methods}.values())
-
-
-_CACHED_FUNCTION: Any = type(functools.cache(name_of))
-_DATA = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))

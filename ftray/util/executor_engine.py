@@ -35,9 +35,14 @@ from dataclasses import dataclass
 from threading import _register_atexit  # type: ignore[attr-defined]
 from typing import Any
 
+from ftray.api.job_config import with_variable
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
-from ftray.base.serialization.codec import serialize, serialize_function
+from ftray.base.serialization.by_value import share_globals
+from ftray.base.serialization.codec import serialize_function
+from ftray.base.serialization.pickler import is_ndarray
+from ftray.base.serialization.reductions import SCALARS
+from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.base.wire.threads import start_thread
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.features.core import Core, core_or_none
@@ -47,15 +52,10 @@ from ftray.owner.tasks.dispatch import ClassQueue
 from ftray.util.arrivals import Arrivals
 from ftray.util.call_engine import CallEngine, is_plain_function
 from ftray.util.errors import as_raised, remote_traceback
-from ftray.util.executor_calls import (
-    InitializerFailed,
-    call,
-    call_chunk,
-    call_chunk_initialized,
-    call_initialized,
-    name_of,
-)
+from ftray.util.executor_calls import EXECUTOR_VARIABLE, InitializerFailed, call, call_chunk, call_inheriting, name_of
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
+from ftray.util.inheritance import Inheritance
+from ftray.util.pool_values import pack, sent, writable
 
 log = logging.getLogger("concurrent.futures")
 """The standard executors' logger, which reports initializer failures."""
@@ -67,7 +67,7 @@ SHORT_US = 16_000
 OVERHEAD_US = 10
 """Overhead added to each call's run time."""
 INLINE_BYTES_MAX = 16 * 1024
-"""A function or initializer with a larger pickle is stored once, rather than sent with each call."""
+"""A function with a larger pickle is stored once, rather than sent with each call."""
 LINGER_S = 0.002
 """How long the thread keeps reading when idle, so that the next call need not wake it."""
 DISPATCH_FOR_OTHERS_MAX = 1000
@@ -129,6 +129,7 @@ class Target:
 
     remote: RemoteFunction[Any]
     sent: Any
+    share: Any = None
 
     def cost_us(self, round_trip_us: float) -> int:
         """A client's calls count for less, so that enough of them are dispatched to cover its round trip."""
@@ -166,6 +167,7 @@ class Engine(CallEngine[Call]):
         initializer: Callable[..., Any] | None,
         initargs: tuple[Any, ...],
         options: dict[str, Any],
+        inherits_modules: bool = True,
     ) -> None:
         super().__init__(core, Arrivals(core))
         self.pid = os.getpid()
@@ -185,9 +187,18 @@ class Engine(CallEngine[Call]):
             weakref.WeakKeyDictionary(),
         ]
         """The target of each function: one table for single calls, and one for chunks."""
-        self.prefix: tuple[Any, ...] = ()
+        self.key = os.urandom(16)
         self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
-        in_worker = (call, call_chunk) if initializer is None else (call_initialized, call_chunk_initialized)
+        self.setup: tuple[Any, ...] | None = None
+        """The packed initializer and its share."""
+        self.inheritance: Inheritance | None = None
+        in_worker: tuple[Callable[..., Any], ...] = call, call_chunk
+        if initializer is not None or not (core.checkpoints is not None or options.get("checkpoint")):
+            self.inheritance = Inheritance(core, options, inherits_modules)
+            in_worker = call_inheriting, call_inheriting
+        if initializer is not None:
+            own = with_variable(options.get("runtime_env"), EXECUTOR_VARIABLE, self.key.hex())
+            options = {**options, "runtime_env": own}
         self.turns = Turns() if max_workers == 1 and _may_take_turns(core, options) else None
         self.one_by_one = (max_workers == 1 and self.turns is None) or core.runtime.config.pipeline_depth_max == 1
         self.refused: list[Call] = []
@@ -244,24 +255,24 @@ class Engine(CallEngine[Call]):
         if known is None:
             known = Target(self.remote_for(name_of(function), chunked), None)
             if stays:
-                data: Any = serialize_function(function)[0]
+                known.share = self.inheritance and self.inheritance.share_of(function)
+                data: Any = serialize_function(function if self.inheritance is None else sent(function))[0]
                 known.sent = data if len(data) <= INLINE_BYTES_MAX else put(data)
             self.targets[chunked][timing_key] = known
         if stays:
             return known
-        return Target(known.remote, function)
+        return Target(known.remote, function, self.inheritance and self.inheritance.share_of(function))
 
     def remote_for(self, name: str, chunked: bool) -> RemoteFunction[Any]:
         """Returns a separately timed remote function in this executor's scheduling class."""
         made = self.remotes[chunked].options(name=name)
         made._ftray_bind(self.core)
         made._ftray_info.first_site = call_site()
+        if self.setup is None and self.initializer is not None and self.inheritance is not None:
+            share = self.inheritance.share_of(self.initializer[0], is_initializer=True)
+            self.setup = pack(self.core, self.initializer, "initializer"), share
         if self.own_class is None:
             self.own_class = _take_class(self.core, made._ftray_class, self.max_workers)
-            if self.initializer is not None:
-                packed = serialize(self.initializer, "initializer").to_bytes()
-                sent = packed if len(packed) <= INLINE_BYTES_MAX else [put(packed)]
-                self.prefix = (os.urandom(16), sent)
         made._ftray_class = self.own_class[1]
         return made
 
@@ -299,8 +310,8 @@ class Engine(CallEngine[Call]):
             if self.abandoned:
                 raise TaskCancelledError()
             target = self.target(taken.function, taken.chunked)
-            prefix = (taken.ticket, *self.prefix) if taken.ticket else self.prefix
-            ref: ObjectRef[Any] = target.remote.remote(*prefix, target.sent, *taken.args, **taken.kwargs)
+            args, kwargs = self.arguments(taken, target)
+            ref: ObjectRef[Any] = target.remote.remote(*((taken.ticket,) if taken.ticket else ()), *args, **kwargs)
         except BaseException as error:
             with self.lock:
                 self.running -= 1
@@ -314,6 +325,17 @@ class Engine(CallEngine[Call]):
         with self.lock:
             self.load_us += taken.cost_us
         return ref
+
+    def arguments(self, taken: Call, target: Target) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Returns the arguments of a call's task."""
+        args, kwargs, setup = (target.sent, *taken.args), taken.kwargs, self.setup
+        if self.inheritance is None:
+            return args, kwargs
+        if kwargs or not SCALARS.issuperset(map(type, args)):
+            args = tuple(map(_sent_argument, args))
+            kwargs = {name: _sent_argument(value) for name, value in kwargs.items()}
+            setup = setup and (*setup, LoadsAs(share_globals))  # Functions in the arguments load before the call.
+        return (self.key, setup, target.share, taken.chunked, *args), kwargs
 
     # --- the thread --------------------------------------------------------------------------------------------------
 
@@ -339,8 +361,8 @@ class Engine(CallEngine[Call]):
         except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
             self.mark_broken(f"its thread failed with {type(error).__name__}: {error}", error)
-            sent = [each for each, _ in (*self.in_flight.values(), *self._undelivered)]
-            for each in sent + self.refused:
+            unfinished = [each for each, _ in (*self.in_flight.values(), *self._undelivered)]
+            for each in unfinished + self.refused:
                 _complete(each.future, None, self.broken_error())
 
     def wait(self, timeout_s: float | None) -> bool:
@@ -374,7 +396,8 @@ class Engine(CallEngine[Call]):
     def outcome_of(self, reply: ObjectRef[Any]) -> tuple[Any, BaseException | None]:
         """The value or error of a call whose result has arrived."""
         try:
-            return self.core.objects.get_one(reply, None), None
+            value = self.core.objects.get_one(reply, None)
+            return value if type(value) in SCALARS else writable(value), None
         except BaseException as error:
             if isinstance(error, TaskError) and isinstance(error.cause, InitializerFailed):
                 self.initializer_failed(error)
@@ -454,6 +477,12 @@ def _may_take_turns(core: Core, options: dict[str, Any]) -> bool:
     return not any(
         options.get(name) for name in ("retry_exceptions", "speculative", "max_calls", "timeout_s", "checkpoint")
     )
+
+
+def _sent_argument(value: Any) -> Any:
+    """A task resolves a reference, and stores a large array once for all calls, only if it is not wrapped."""
+    is_bare = isinstance(value, ObjectRef) or (is_ndarray(type(value)) and not value.dtype.hasobject)
+    return value if is_bare else sent(value)
 
 
 def _timing_key(function: Callable[..., Any]) -> Any:

@@ -58,7 +58,7 @@ from ftray.base.serialization.pickler import (
     set_default_ref_loader,
 )
 from ftray.base.serialization.reached_code import Reach, SentCode
-from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.serialization.reductions import PROTOCOL, WithReducer
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import FtrayError, SerializationError
 
@@ -608,8 +608,9 @@ def serialize_function(function: Any, using: tuple[BytesIO, ValuePickler] | None
     References in its closure are pickled out of band. Raises SerializationError naming the closure variable, global or
     default that can't be pickled.
     """
+    whole, function = function, function.value if type(function) is WithReducer else function
     try:
-        data = dump_inband(function, using)
+        data = dump_inband(whole, using)
     except (FtrayError, MemoryError):
         raise
     except Exception as error:

@@ -30,6 +30,7 @@ from ftray.base.serialization.deferred_names import annotations_of
 from ftray.base.serialization.instructions import uses_of_globals
 from ftray.base.serialization.pickler import registered
 from ftray.base.serialization.reached_code import WRAPPED
+from ftray.base.serialization.reductions import WithReducer
 from ftray.exceptions import SerializationError
 
 Part = tuple[str, Any]
@@ -49,6 +50,7 @@ _REMEDY = "Leave it out, create it inside the task, or give its class a `__reduc
 
 def explain(parts: list[Part], error: Exception, attempt: Attempt) -> SerializationError:
     """The error to raise when pickling `parts` (names and values, one or more) together failed with `error`."""
+    parts = [(name, value.value if type(value) is WithReducer else value) for name, value in parts]
     names = ", ".join(name for name, _ in parts[:3])
     if _is_recursion(error):
         names = next((name for name, value in parts if _is_recursion(attempt(value)[0])), names)

@@ -28,7 +28,7 @@ from ftray.base.pickled_names import stable_name
 from ftray.base.serialization import by_value, class_skeletons, deferred_names
 from ftray.base.serialization.libraries import array_attributes, data_classes, has_numpy_pickle, reduce_data
 from ftray.base.serialization.package_versions import module_name_of
-from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.serialization.reductions import PROTOCOL, WithReducer
 from ftray.base.serialization.sources import file_of
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 
@@ -134,6 +134,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     _data_classes: tuple[type, ...] = ()
     _array_class: Any = ()
     _out_of_band = False
+    _reducer: Callable[[Any], Any] | None = None
     has_code = False
     """Whether a function or class has been pickled by value."""
 
@@ -165,6 +166,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 return parts
             self.has_code = True
             return by_value.named(parts, obj) if context.is_for_digest else by_value.reduced(parts, obj)
+        if kind is WithReducer:
+            self._reducer = obj.reducer
+        elif self._reducer is not None and (parts := self._reducer(obj)) is not NotImplemented:
+            return parts
         if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:
             return reduce_data(obj, self._out_of_band)
         if issubclass(kind, self._array_class) and kind is not self._array_class and kind not in self.dispatch_table:

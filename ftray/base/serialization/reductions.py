@@ -6,6 +6,7 @@ Role: data.
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import getitem
 from typing import Any
 
 PROTOCOL = 5
@@ -25,3 +26,16 @@ class Call:
 
     def __reduce__(self) -> Any:
         return self._reduced
+
+
+class WithReducer:
+    """Loads as `value`. From here on ftray's pickler first asks `reducer`, as it would `reducer_override`."""
+
+    __slots__ = ("reducer", "value")
+
+    def __init__(self, value: Any, reducer: Callable[[Any], Any]) -> None:
+        self.value = value
+        self.reducer = reducer
+
+    def __reduce__(self) -> Any:
+        return getitem, ((self.value,), 0)

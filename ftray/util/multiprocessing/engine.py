@@ -11,6 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -18,7 +19,7 @@ from msgspec import Struct
 from ftray.api.actor import ActorClass, ActorHandle, kill
 from ftray.api.entry import get_core
 from ftray.api.objects import put
-from ftray.base.serialization.codec import deserialize, serialize
+from ftray.base.serialization.codec import deserialize, dump_inband, serialize
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import (
@@ -32,9 +33,11 @@ from ftray.exceptions import (
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.objects.refs import ObjectRef, unreported
 from ftray.util.call_engine import CallEngine, is_plain_function
+from ftray.util.inheritance import Inheritance
 from ftray.util.multiprocessing.progress import PoolProgress
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_US,
+    DEATHS_MAX,
     Batch,
     Effect,
     Fail,
@@ -60,6 +63,7 @@ from ftray.util.multiprocessing.worker import (
     PoolWorker,
     pickle_if_small,
 )
+from ftray.util.pool_values import pack, sent
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -84,17 +88,35 @@ class _Worker(Struct):
     takes_bundles: bool = False
 
 
+def pickle_initializer(initializer: Callable[..., Any], initargs: tuple[Any, ...]) -> bytes:
+    """Returns the `initializer` of an `Engine`. Propagates pickling errors."""
+    return dump_inband(sent((initializer, initargs)))
+
+
 class Engine(CallEngine[Effect]):
     """Runs a pool's workers and jobs."""
 
     def __init__(
-        self, size: int, initializer: bytes | None, batches_max: int | None, actor_options: dict[str, Any]
+        self,
+        size: int,
+        initializer: bytes | None,
+        batches_max: int | None,
+        actor_options: dict[str, Any],
+        max_retries: int = DEATHS_MAX,
+        inherits_modules: bool = True,
+        initializer_function: Callable[..., Any] | None = None,
     ) -> None:
+        """`initializer_function` is the function in `initializer`. A `max_retries` of -1 sets no limit."""
         core = get_core()
         self._class = ActorClass(PoolWorker, actor_options)
+        # Globals that arrive later would overwrite those that an unknown initializer has set.
+        has_modules = inherits_modules and (initializer is None or initializer_function is not None)
+        self._inheritance: Any = Inheritance(core, actor_options, has_modules)
+        self._first_share = self._inheritance.share_of(initializer_function, is_initializer=True)
         self.waiting = PoolArrivals(core, self.process, self.post)
         super().__init__(core, self.waiting)
-        self.scheduler = PoolScheduler(size, batches_max, core.runtime.config.pipeline_depth_max)
+        deaths_max = inf if max_retries < 0 else max_retries
+        self.scheduler = PoolScheduler(size, batches_max, core.runtime.config.pipeline_depth_max, deaths_max)
         self.jobs: set[Any] = set()
         """Unfinished jobs."""
         self.workers: dict[int, _Worker] = {}
@@ -113,10 +135,11 @@ class Engine(CallEngine[Effect]):
         plain = is_plain_function(function)
         packed = self._functions.get(function) if plain else None
         if packed is None:
-            pickled = serialize(function, f"function {getattr(function, '__qualname__', function)}")
+            share = self._inheritance.share_of(function)
+            pickled = serialize(sent(function), f"function {getattr(function, '__qualname__', function)}")
             if pickled.refs:
-                return Function(function, None)  # sent as an argument, so that its references are counted
-            packed = Function(self._stored_if_large(pickled.to_bytes()), plain)
+                return Function(sent(function), None, share=share)  # an argument, so that its references are counted
+            packed = Function(self._stored_if_large(pickled.to_bytes()), plain, share=share)
             if plain:
                 self._functions[function] = packed
         return packed
@@ -139,7 +162,7 @@ class Engine(CallEngine[Effect]):
         """Submits a batch with its items as they are now."""
         if not SCALARS.issuperset(map(type, batch.items)):
             try:
-                batch.items = self._packed(batch.items)
+                batch.items = pack(self.core, batch.items, "items")
             except Exception as error:
                 self._complete(batch, False, _plain(error))
                 return
@@ -159,7 +182,7 @@ class Engine(CallEngine[Effect]):
             self.submit_job(result, [batch])
             return result.outcome()
         try:
-            reply = self._call(worker, "run", run, CALL, items)
+            reply = self._call(worker, "run", run, CALL, sent(items))
         except BaseException as error:
             self._finish(run)
             if isinstance(error, Exception) and not raised_by_handler(error):
@@ -229,7 +252,7 @@ class Engine(CallEngine[Effect]):
     def _start_worker(self, number: int) -> ObjectRef[Any] | None:
         try:
             worker = self.workers[number] = _Worker(self._class.remote())
-            reply: ObjectRef[Any] = worker.handle.setup.remote(self._initializer)
+            reply: ObjectRef[Any] = worker.handle.setup.remote(self._initializer, self._first_share)
         except Exception as error:
             _raise_if_interrupt(error)
             with self.lock:
@@ -273,20 +296,12 @@ class Engine(CallEngine[Effect]):
 
     def _pack(self, run: Run) -> tuple[int, Any]:
         batch = run.batches[0]
-        packed = batch.items if batch.is_packed else self._packed(batch.items)
+        packed = batch.items if batch.is_packed else pack(self.core, batch.items, "items")
         if isinstance(packed, ObjectRef):
             run.is_small = False
             return batch.kind, packed
         run.is_small = len(packed) <= SMALL_BYTES_MAX
         return batch.kind | PICKLED, packed
-
-    def _packed(self, items: Any) -> bytes | ObjectRef[Any]:
-        """Pickles a batch's items once. Items that hold references become an object, so that those are counted."""
-        pickled = serialize(items, "items")
-        core = self.core
-        if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
-            return ObjectRef(core.objects.put(pickled), core.objects)
-        return pickled.to_bytes()
 
     def _call(self, worker: _Worker, method: str, run: Run, kind: int, items: Any) -> ObjectRef[Any]:
         function = run.batches[0].function
@@ -294,7 +309,8 @@ class Engine(CallEngine[Effect]):
             kind |= LAST
         if worker.takes_bundles and run.is_ahead:
             kind |= AHEAD
-        reply: ObjectRef[Any] = getattr(worker.handle, method).remote(kind, function.data, function.keep, items)
+        call = getattr(worker.handle, method)
+        reply: ObjectRef[Any] = call.remote(kind, function.data, function.keep, items, function.share)
         self._progress.on_sent(reply, run.batches)
         return reply
 
@@ -453,7 +469,8 @@ class Engine(CallEngine[Effect]):
     def _end(self) -> None:
         self._progress.close()
         self._functions.clear()
-        self._initializer = None
+        self._initializer = self._inheritance = None
+        self._first_share = b""
         with self.lock:
             self.waiting.close()
         self.waiting.end()

@@ -12,8 +12,9 @@ Rules:
 - Consecutive batches of a short function with small data travel as one *bundle*. A worker may end a bundle at any batch
   (`narrow`). Bundles grow while they run to their end, and shrink when they do not, which bounds the wasted sending.
 - When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
-  after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
+  after `deaths_max`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
   batch that kills workers.
+- Any batch that has reached a dead worker may have started. So without retries, none is sent ahead or in a bundle.
 - An idle worker's death is noticed only when it is given a batch. That batch is not blamed if it was never sent, unless
   the worker is newer than the batch, which bounds the attempts. The workers of one lost node count as one death.
 - A result that is lost with its node before it was fetched counts as a death of its batch (`retry`).
@@ -68,6 +69,8 @@ class Function(Struct, eq=False):
     """Moving average of microseconds per item; infinite if unknown."""
     bundle_max: int = 1
     """How many batches its next bundle may have."""
+    share: Any = None
+    """What its calls inherit from the program (`inheritance.py`)."""
 
 
 class Batch(Struct, eq=False):
@@ -170,8 +173,11 @@ def _counts_against(batch: Batch, worker_number: int, is_unsent: bool, lost_node
 class PoolScheduler:
     """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
-    def __init__(self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX) -> None:
-        self.depth_max = min(depth_max, AHEAD_MAX)
+    def __init__(
+        self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX, deaths_max: float = DEATHS_MAX
+    ) -> None:
+        self.depth_max = min(depth_max, AHEAD_MAX) if deaths_max else 1
+        self.deaths_max = deaths_max
         self.size = size
         self.batches_max = batches_max or inf
         self.workers: dict[int, WorkerState] = {}
@@ -415,7 +421,7 @@ class PoolScheduler:
             batch.solo = True
         if blames:
             batches[0].deaths += 1
-            if batches[0].deaths > DEATHS_MAX:
+            if batches[0].deaths > self.deaths_max:
                 self._effects.append(Fail(batches.pop(0), error))
         self._requeue(batches)
         self._replace_worker()

@@ -41,6 +41,8 @@ from ftray.exceptions import ActorExit
 from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
+from ftray.util.inheritance import Heir, Share
+from ftray.util.pool_values import sent
 
 CALL = 0
 """A batch's `items` are the `(args, kwargs)` of one call."""
@@ -80,7 +82,7 @@ def pickle_if_small(value: Any) -> bytes | None:
         data = dumps(value, PROTOCOL)
         return data if len(data) <= SMALL_BYTES_MAX else None
     try:
-        pickled = serialize(value)
+        pickled = serialize(sent(value))
     except Exception as error:
         if raised_by_handler(error):
             raise
@@ -124,28 +126,34 @@ class PoolWorker:
         self._unreported: _Bundle | None = None
         self._has_returned_batches = False
         self._monitor = _LongBatchMonitor(self._answer_queued)
+        self._heir = Heir()
+        self._latest_share: Share = b""
         share_globals()
 
-    def setup(self, initializer: bytes | None) -> Answer:
+    def setup(self, initializer: bytes | None, share: Share) -> Answer:
         """Runs the initializer and replies with the process id. The third field is 1 if the worker takes bundles."""
-        if initializer is not None:
-            try:
+
+        def initialize() -> None:
+            if initializer is not None:
                 function, args = deserialize(initializer)
                 function(*args)
-            except ActorExit:
-                raise
-            except BaseException as error:
-                return False, _carried(error), 0.0
+
+        try:
+            self._heir.enter(share, initialize)
+        except ActorExit:
+            raise
+        except BaseException as error:
+            return False, _carried(error), 0.0
         return True, os.getpid(), float(get_core().execution is not None)
 
-    def run(self, kind: int, function: Any, keep: bool | None, items: Any) -> Answer | str:
+    def run(self, kind: int, function: Any, keep: bool | None, items: Any, share: Share) -> Any:
         """Runs a batch. `function` is a pickle, cached if `keep` is true, or the function itself if `keep` is None."""
-        return self._run_batches(kind, function, keep, [items], _Bundle())
+        return self._run_batches(kind, function, keep, [items], _Bundle(), share)
 
-    def run_bundle(self, kind: int, function: bytes, keep: bool, batches: list[bytes]) -> Answer | str:
+    def run_bundle(self, kind: int, function: bytes, keep: bool, batches: list[bytes], share: Share) -> Any:
         """Runs pickled batches until the bundle ends. Replies with the last one's outcome, and the mean run time."""
         bundle = self._unreported = _Bundle()
-        answer = self._run_batches(kind | PICKLED, function, keep, batches, bundle)
+        answer = self._run_batches(kind | PICKLED, function, keep, batches, bundle, share)
         if (execution := get_core().execution) is not None:
             execution.executor.answer_next("report", self.report)  # Its reply would wait for the next bundle.
         return answer
@@ -169,8 +177,9 @@ class PoolWorker:
         return HANDED_BACK
 
     def _run_batches(
-        self, kind: int, function: Any, keep: bool | None, batches: list[Any], bundle: _Bundle
-    ) -> Answer | str:
+        self, kind: int, function: Any, keep: bool | None, batches: list[Any], bundle: _Bundle, share: Share
+    ) -> Any:
+        """Returns what loads as an `Answer`, or `HANDED_BACK`."""
         if kind & AHEAD and self._has_returned_batches:
             return HANDED_BACK
         self._has_returned_batches = False
@@ -181,20 +190,24 @@ class PoolWorker:
             self._monitor.begin(bundle)
         try:
             for count, items in enumerate(batches, 1):
-                ok, value = self._run_batch(kind & ~(LAST | AHEAD), function, keep, items)
+                ok, value = self._run_batch(kind & ~(LAST | AHEAD), function, keep, items, share)
                 # The monitor cannot run while a batch holds the GIL.
                 is_late = system.perf_counter() - started > LONG_S
                 if count < len(batches) and (is_late or not bundle.add(ok, value)):
                     self._has_returned_batches = True
                     break
-            return ok, value, max(1.0, (system.perf_counter() - started) * 1e6 / count)
+            answer = ok, value, max(1.0, (system.perf_counter() - started) * 1e6 / count)
+            return answer if sent(value) is value else sent(answer)
         finally:
             self._monitor.end()
             if context is not None:
                 context.progress = None
 
-    def _run_batch(self, kind: int, function: Any, keep: bool | None, items: Any) -> tuple[bool, Any]:
+    def _run_batch(self, kind: int, function: Any, keep: bool | None, items: Any, share: Share) -> tuple[bool, Any]:
         try:
+            if share != self._latest_share:
+                self._heir.enter(share)
+                self._latest_share = share
             if keep is not None:
                 function = self._load(function, keep)
             if kind & PICKLED:
