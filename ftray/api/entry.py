@@ -19,6 +19,7 @@ from ftray.features import core as core_module
 from ftray.features.core import Core, process
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime import fork_guard
+from ftray.owner.shell.runtime.context import pool_worker
 
 OWN_THREADS = "ftray-"
 """Name prefix of the runtime's own threads."""
@@ -39,12 +40,14 @@ def get_core(given: Any = None) -> Core:
 
 def running_core() -> Core:
     """Returns this process's core. Raises NotInitializedError if no session is running."""
-    core = core_module.get_core()
+    core: Core = core_module.get_core() if pool_worker.join is None else pool_worker.join()
     core.runtime.cluster_used = True
     return core
 
 
 def _begin(given: Any) -> Core:
+    if pool_worker.join is not None:
+        return running_core()
     for each in given if isinstance(given, list | tuple) else (given,):
         if isinstance(getattr(each, "_core", None), Core) or isinstance(each, ObjectRef):
             return running_core()  # raises NotInitializedError

@@ -363,8 +363,28 @@ def has_lost_session() -> bool:
     return bool(_lost_reason) or (_current_core() is not None and not is_initialized())
 
 
+def has_own_cluster() -> bool:
+    """Whether this program has started the cluster of its session."""
+    return _session is not None and _node is not None and bool(_session.address_info["head"])
+
+
+def node_of_session() -> Mapping[str, Any]:
+    """The description with which another driver can join this program's node. Raises FtrayError."""
+    if _session is None or not _session.session_dir or _session._ftray_core.is_client:
+        from ftray.exceptions import FtrayError
+
+        raise FtrayError(
+            "a pool that is older than its program's session cannot use a client's or local mode's API or references "
+            "in its calls: create the pool after ftray.init()"
+        )
+    return {**_session.address_info, "token": _session._ftray_core.runtime.token.hex()}
+
+
 def _current_core() -> Core | None:
     """This process's core, without the cost of importing the runtime."""
+    context = sys.modules.get("ftray.owner.shell.runtime.context")
+    if context is not None and context.pool_worker.join is not None:
+        context.pool_worker.join()
     core_module = sys.modules.get("ftray.features.core")
     return None if core_module is None else core_module.core_or_none()
 

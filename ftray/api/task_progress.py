@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.api.calls.progress_client import HolderClient, HolderError, LocalClient
+from ftray.api.calls.progress_client import HolderClient, HolderError, LocalClient, ProgramClient
 from ftray.api.entry import running_core
 from ftray.base import system
 from ftray.base.serialization.codec import deserialize, dump_inband, serialize
@@ -51,9 +51,9 @@ _process = system.process_local(_Process)
 class _CallProgress:
     """The progress of one user call in this attempt."""
 
-    def __init__(self, core: Core, context: TaskContext, call: str) -> None:
-        kind = LocalClient if core.execution is None else HolderClient
-        self.client = kind(core, context, call)
+    def __init__(self, core: Core | None, context: TaskContext, call: str) -> None:
+        kind = HolderClient if core is not None and core.execution is not None else LocalClient
+        self.client = ProgramClient(context, call) if core is None else kind(core, context, call)
         self.reader = ""
         """The place of this attempt's only load without a key, or `_SEVERAL`."""
         self._task_name = context.function_name
@@ -134,9 +134,11 @@ def _encode_key(function: str, key: object) -> bytes:
 
 
 def _progress_of_caller(function: str) -> _CallProgress:
-    core = running_core()
-    core.runtime.check_entry()
-    context = _running_task(core, function)
+    core = None
+    if (context := current_task.get()) is None or not hasattr(context, "ask_program"):
+        core = running_core()
+        core.runtime.check_entry()
+        context = _running_task(core, function)
     call = current_call(context)
     holder = call or context
     if getattr(holder, "progress", None) is None:

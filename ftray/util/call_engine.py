@@ -25,7 +25,6 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Generic, TypeVar
 
 from ftray.features.core import Core
@@ -165,10 +164,3 @@ class CallEngine(ABC, Generic[Request]):
 
 _NO_REPLY = b""
 """An id that arrives at once, and so makes another thread call `process`."""
-
-
-def is_plain_function(function: Callable[..., Any]) -> bool:
-    """Whether a callable has no state of its own, so that one pickle serves all its calls."""
-    if isinstance(function, FunctionType):
-        return function.__closure__ is None
-    return isinstance(function, BuiltinFunctionType) and isinstance(function.__self__, ModuleType)

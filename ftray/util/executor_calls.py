@@ -16,7 +16,6 @@ initializer would have no place to run).
 
 from __future__ import annotations
 
-import functools
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
@@ -30,6 +29,7 @@ from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately
 from ftray.runtime_env import decode, encode
+from ftray.util.batches import name_of
 from ftray.util.inheritance import Heir, Share
 from ftray.util.pool_values import Packed, sent, unpack, writable
 
@@ -129,14 +129,6 @@ def _prepared(function: Any) -> Any:
     if context is not None:
         context.function_name = name_of(function)
     return function
-
-
-def name_of(function: Any) -> str:
-    """Returns a non-empty name for a callable, for use in errors."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    name = getattr(function, "__name__", None)
-    return name if isinstance(name, str) and name else type(function).__name__
 
 
 def _loaded(data: bytes) -> Callable[..., Any]:

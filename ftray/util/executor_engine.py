@@ -22,19 +22,18 @@ behind a long call would be stuck, whereas tasks are recalled).
 from __future__ import annotations
 
 import contextvars
-import functools
-import logging
 import os
 import threading
 import weakref
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import BrokenExecutor, Future, InvalidStateError
 from dataclasses import dataclass
-from threading import _register_atexit  # type: ignore[attr-defined]
 from typing import Any
 
+from ftray.api.cancel import cancel
+from ftray.api.cluster.capacity import reachable_cpus
+from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
@@ -44,21 +43,31 @@ from ftray.base.serialization.pickler import is_ndarray
 from ftray.base.serialization.reductions import SCALARS
 from ftray.base.serialization.reductions import Call as LoadsAs
 from ftray.base.wire.threads import start_thread
+from ftray.driver.packaging import portable
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.features.core import Core, core_or_none
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.dispatch import ClassQueue
 from ftray.util.arrivals import Arrivals
-from ftray.util.call_engine import CallEngine, is_plain_function
+from ftray.util.batches import is_plain_function, name_of, timing_key
+from ftray.util.call_engine import CallEngine
 from ftray.util.errors import as_raised, remote_traceback
-from ftray.util.executor_calls import EXECUTOR_VARIABLE, InitializerFailed, call, call_chunk, call_inheriting, name_of
+from ftray.util.executor_calls import EXECUTOR_VARIABLE, InitializerFailed, call, call_chunk, call_inheriting
+from ftray.util.executor_futures import (
+    SHUT_DOWN,
+    BrokenFtrayExecutor,
+    Call,
+    CallCrashedError,
+    check_not_exiting,
+    complete,
+    engines,
+    log,
+    start,
+)
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
 from ftray.util.inheritance import Inheritance
 from ftray.util.pool_values import pack, sent, writable
-
-log = logging.getLogger("concurrent.futures")
-"""The standard executors' logger, which reports initializer failures."""
 
 AHEAD_US = 4000
 """Measured run time dispatched per worker, including the running call."""
@@ -72,17 +81,6 @@ LINGER_S = 0.002
 """How long the thread keeps reading when idle, so that the next call need not wake it."""
 DISPATCH_FOR_OTHERS_MAX = 1000
 """How many calls of other threads a submitter dispatches before leaving the rest to the engine's thread."""
-
-
-class BrokenFtrayExecutor(BrokenExecutor):
-    """The executor accepts no more calls: its initializer failed or its session ended. Create a new executor."""
-
-
-class CallCrashedError(WorkerCrashedError, BrokenExecutor):
-    """The worker died while running the call, and `max_retries` is exhausted. The executor remains usable.
-
-    It is a BrokenExecutor because that is what the standard library's process pool raises when a worker dies.
-    """
 
 
 # --- how many leases --------------------------------------------------------------------------------------------------
@@ -135,23 +133,6 @@ class Target:
         """A client's calls count for less, so that enough of them are dispatched to cover its round trip."""
         mean_us = self.remote._ftray_info.mean_us / (1 + round_trip_us / AHEAD_US)
         return min(AHEAD_US // 2, int(mean_us) + OVERHEAD_US) if 0 <= mean_us < SHORT_US else AHEAD_US
-
-
-@dataclass(slots=True, eq=False)
-class Call:
-    """One submitted call, from the queue to its result; `chunked`: a list of calls of one function."""
-
-    future: Future[Any]
-    function: Any
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-    chunked: bool = False
-    cost_us: int = 0
-    ticket: int = 0
-    """Positive if the worker may refuse it."""
-    number: int = 0
-    """The call's first ticket, which gives the order of submission."""
-    outcome: tuple[Any, BaseException | None] | None = None
 
 
 # --- the engine -------------------------------------------------------------------------------------------------------
@@ -220,7 +201,7 @@ class Engine(CallEngine[Call]):
             self.check_open()
             if self.thread is None:
                 self.thread = start_thread("ftray-executor", self.context.run, self.run)
-                _engines.add(self)
+                engines.add(self)
             self.queue.extend(new)
             if not self.is_draining:
                 self.post(self.drain)
@@ -229,14 +210,13 @@ class Engine(CallEngine[Call]):
 
     def check_open(self) -> None:
         """Raises BrokenFtrayExecutor or RuntimeError."""
-        if _exiting:
-            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+        check_not_exiting()
         if not self.broken and core_or_none() is not self.core:
             self.broken = "its ftray session has ended: ftray.shutdown() was called"
         if self.broken:
             raise self.broken_error()
         if self.closing:
-            raise RuntimeError("cannot schedule new futures after shutdown")
+            raise RuntimeError(SHUT_DOWN)
 
     def broken_error(self) -> BrokenFtrayExecutor:
         error = BrokenFtrayExecutor(f"the executor accepts no more calls: {self.broken}")
@@ -250,15 +230,15 @@ class Engine(CallEngine[Call]):
         because their state may have changed.
         """
         stays = is_plain_function(function) or isinstance(function, type)
-        timing_key: Any = function if stays else _timing_key(function)
-        known = self.targets[chunked].get(timing_key)
+        key: Any = function if stays else timing_key(function)
+        known = self.targets[chunked].get(key)
         if known is None:
             known = Target(self.remote_for(name_of(function), chunked), None)
             if stays:
                 known.share = self.inheritance and self.inheritance.share_of(function)
                 data: Any = serialize_function(function if self.inheritance is None else sent(function))[0]
                 known.sent = data if len(data) <= INLINE_BYTES_MAX else put(data)
-            self.targets[chunked][timing_key] = known
+            self.targets[chunked][key] = known
         if stays:
             return known
         return Target(known.remote, function, self.inheritance and self.inheritance.share_of(function))
@@ -290,7 +270,7 @@ class Engine(CallEngine[Call]):
                 taken = self.refused.pop()
             else:
                 taken = self.queue.popleft()
-                if not _start(taken.future):
+                if not start(taken.future):
                     continue
             if self.turns is not None:
                 taken.ticket = self.turns.ticket(first=not self.running)
@@ -315,7 +295,7 @@ class Engine(CallEngine[Call]):
         except BaseException as error:
             with self.lock:
                 self.running -= 1
-            _complete(taken.future, None, error)
+            complete(taken.future, None, error)
             if not isinstance(error, Exception):
                 raise
             return None
@@ -363,7 +343,7 @@ class Engine(CallEngine[Call]):
             self.mark_broken(f"its thread failed with {type(error).__name__}: {error}", error)
             unfinished = [each for each, _ in (*self.in_flight.values(), *self._undelivered)]
             for each in unfinished + self.refused:
-                _complete(each.future, None, self.broken_error())
+                complete(each.future, None, self.broken_error())
 
     def wait(self, timeout_s: float | None) -> bool:
         """Waits for results. Returns whether any arrived, including calls failed by the end of the session."""
@@ -391,7 +371,7 @@ class Engine(CallEngine[Call]):
     def _deliver(self, done: Call, reply: ObjectRef[Any]) -> None:
         outcome = done.outcome or self.outcome_of(reply)
         done.function = done.args = done.kwargs = done.outcome = None  # type: ignore[assignment]
-        _complete(done.future, *outcome)
+        complete(done.future, *outcome)
 
     def outcome_of(self, reply: ObjectRef[Any]) -> tuple[Any, BaseException | None]:
         """The value or error of a call whose result has arrived."""
@@ -427,8 +407,8 @@ class Engine(CallEngine[Call]):
             left = list(self.queue)
             self.queue.clear()
         for each in left:
-            if _start(each.future):
-                _complete(each.future, None, self.broken_error())
+            if start(each.future):
+                complete(each.future, None, self.broken_error())
 
     def close(self, cancel_futures: bool) -> None:
         """Stops accepting calls. `cancel_futures` cancels the queued ones."""
@@ -449,6 +429,13 @@ class Engine(CallEngine[Call]):
                 _leave_class(self.core, *self.own_class)
                 self.own_class = None
 
+    def stop_calls(self, force: bool) -> None:
+        """Cancels the queued calls, and interrupts or with `force` kills the running ones."""
+        self.abandoned = True  # A call that its worker refuses is not dispatched again.
+        self.close(cancel_futures=True)
+        for ref in self.refs_in_flight():
+            cancel(ref, force=force)
+
     def refs_in_flight(self) -> list[ObjectRef[Any]]:
         """Returns the references of the calls in flight."""
         return [reply for _, reply in list(self.in_flight.values())]
@@ -457,6 +444,21 @@ class Engine(CallEngine[Call]):
         thread = self.thread
         if thread is not None and thread is not threading.current_thread() and self.pid == os.getpid():
             thread.join()
+
+
+def task_engine(
+    max_workers: int | None, setup: tuple[Any, Any] | None, options: dict[str, Any], inherits_modules: bool
+) -> Engine:
+    """Returns an engine for an executor's arguments, and starts a session if there is none."""
+    RemoteFunction(call, options)  # validates the options before anything starts
+    core = get_core()
+    if max_workers is None:
+        needs = options.get("num_cpus")
+        cpus = reachable_cpus() or 1.0
+        max_workers = max(1, int(cpus / needs) if needs else int(cpus))
+    # Pack a `runtime_env` directory once, not for each function.
+    initializer, initargs = setup or (None, ())
+    return Engine(core, max_workers, initializer, initargs, portable(options, core), inherits_modules)
 
 
 _exports: weakref.WeakKeyDictionary[Core, dict[Any, dict[Any, Any]]] = weakref.WeakKeyDictionary()
@@ -485,38 +487,6 @@ def _sent_argument(value: Any) -> Any:
     return value if is_bare else sent(value)
 
 
-def _timing_key(function: Callable[..., Any]) -> Any:
-    """Returns a key shared by callables with similar run times, so that they are measured together."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    function = getattr(function, "__func__", function)
-    code = getattr(function, "__code__", None)
-    return code if code is not None else type(function)
-
-
-def _start(future: Future[Any]) -> bool:
-    """Marks a future as running. Returns False if it was cancelled, or completed elsewhere."""
-    try:
-        return future.set_running_or_notify_cancel()
-    except (RuntimeError, InvalidStateError):
-        return False
-
-
-def _complete(future: Future[Any], value: Any, error: BaseException | None) -> None:
-    """Sets a future's outcome; its callbacks run here."""
-    try:
-        if error is None:
-            future.set_result(value)
-        else:
-            future.set_exception(error)
-    except InvalidStateError:
-        pass  # already completed elsewhere
-    except BaseException:  # the future itself logs and drops any Exception
-        if threading.current_thread() is threading.main_thread():
-            raise
-        log.exception("a done-callback of %r failed", future)
-
-
 def own_error(error: BaseException) -> BaseException:
     """Returns the future's error: the call's original exception, or CallCrashedError if its worker died."""
     BaseException.with_traceback(error, None)
@@ -525,23 +495,3 @@ def own_error(error: BaseException) -> BaseException:
     if isinstance(error, WorkerCrashedError):
         return CallCrashedError(error.death if error.death is not None else error.reason)
     return error
-
-
-# --- the end of the program -------------------------------------------------------------------------------------------
-
-_engines: weakref.WeakSet[Engine] = weakref.WeakSet()
-_exiting = False
-
-
-def _finish_all() -> None:
-    """Finishes submitted calls before the interpreter and the session end, as standard pools do."""
-    global _exiting
-    _exiting = True
-    engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]
-    for engine in engines:
-        engine.close(cancel_futures=False)
-    for engine in engines:
-        engine.join()
-
-
-_register_atexit(_finish_all)

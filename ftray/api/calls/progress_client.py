@@ -82,6 +82,26 @@ class LocalClient:
         self._core.progress_holder.warn(topic, text)
 
 
+class ProgramClient:
+    """The progress client of a pool's process worker. The program keeps the values with the call's batch."""
+
+    def __init__(self, context: TaskContext, call: str) -> None:
+        self._ask = context.ask_program
+        self._call = call
+
+    def fetch(self) -> Values:
+        values = Values()
+        for key, data in self._ask("load", self._call).items():
+            values.set(key, data)
+        return values
+
+    def send(self, values: Values, key: bytes) -> None:
+        self._ask("save", self._call, key, values.by_key[key])
+
+    def warn(self, topic: str, text: str) -> None:
+        self._ask("warn", topic, text)
+
+
 class HolderClient:
     """`fetch` is called once, before any `send`."""
 

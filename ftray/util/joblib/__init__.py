@@ -9,8 +9,8 @@ from __future__ import annotations
 def register_ftray() -> None:
     """Registers the joblib backend "ftray": `with joblib.parallel_config(backend="ftray"): ...`.
 
-    Calls then run as ftray tasks on `n_jobs` CPUs; this backend's default, `n_jobs=-1`, uses the whole cluster. The
-    first call runs `ftray.init()` if there is no session. Pass `@ftray.remote` options for the tasks as
+    Calls then run on `n_jobs` CPUs; this backend's default, `n_jobs=-1`, uses the whole machine, or the cluster of the
+    session. Calls are tasks on a cluster, and with options of `@ftray.remote`:
     `parallel_config(backend="ftray", remote_args={"num_gpus": 1})`.
 
     Raises ImportError when joblib is not installed.

@@ -1,10 +1,10 @@
 """The joblib backend: each batch of calls is a call of an `FtrayExecutor`.
 
 Role: shell between joblib's backend interface and ftray. joblib sizes batches by timing the calls, and dispatches the
-next batch when one finishes. Here each batch becomes a task, whose future notifies joblib.
+next batch when one finishes. The future of each batch notifies joblib.
 
 Large numpy arguments are stored once per `Parallel` call, however many batches use them, and are read without a copy.
-As with joblib's process backend, they are read-only in the calls, and an array that is modified while the
+A call's writes to them are its own. As with joblib's process backend, an array that the program modifies while the
 `Parallel` call runs is not stored again. `max_nbytes=None` turns this off, as it does there.
 
 Inside a batch, nested `Parallel` calls use threads, and deeper ones run serially: joblib's rule for process backends.
@@ -21,18 +21,19 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from copy import copy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from joblib import cpu_count
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
-from ftray.api.cluster.capacity import reachable_cpus
-from ftray.api.entry import get_core
-from ftray.api.objects import put
 from ftray.base.serialization.pickler import is_ndarray
-from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
-from ftray.util.executor import FtrayExecutor
 from ftray.util.joblib.functions import LastFunction, argument_types
+from ftray.util.joblib.workers import LoopExecutor, executor_for
+from ftray.util.processes.inheritance import is_work_local
+
+if TYPE_CHECKING:
+    from ftray.owner.shell.objects.refs import ObjectRef
 
 SHARED_BYTES_MIN = 1 << 20
 """Arrays of at least this size are stored once for all batches."""
@@ -78,6 +79,8 @@ class _Shared:
         known = self.stored.get(key)
         if known is not None and known[0]() is array:
             return known[1]
+        from ftray.api.objects import put
+
         stored = self.stored
         ref = put(array)
         stored[key] = (weakref.ref(array, lambda _: stored.pop(key, None)), ref)
@@ -134,10 +137,10 @@ class _Batches:
 
 
 class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """Runs joblib batches as tasks. `remote_args` (or `ray_remote_args`) are their `@ftray.remote` options."""
+    """Runs joblib's batches. With `remote_args` (or `ray_remote_args`) they are tasks with those options."""
 
     supports_retrieve_callback = True
-    supports_inner_max_num_threads = False
+    supports_inner_max_num_threads = True
     supports_sharedmem = False
     uses_threads = False
     default_n_jobs = -1
@@ -153,7 +156,9 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads, **others)
         self.ray_remote_args = ray_remote_args
         self._remote_args = self._own_args = {**(ray_remote_args or {}), **(remote_args or {})}
-        self._executor: FtrayExecutor | None = None
+        self._executor: LoopExecutor | None = None
+        self._setup: dict[str, Any] = {}
+        self._has_processes = False
         self._shared = _Shared()
         self._shares_arrays = True
         self._batches: _Batches | None = None
@@ -171,8 +176,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             return 1
         if n_jobs > 0:
             return n_jobs
-        get_core()
-        cpus = reachable_cpus() or 1.0
+        cpus = cpu_count() if not self._remote_args and is_work_local() else _cluster_cpus()
         needs = self._remote_args.get("num_cpus") or 1.0
         least = 2 if self._remote_args else 1  # joblib runs a single job in this process, without the options.
         return max(int(cpus / needs) + 1 + n_jobs, least)
@@ -190,17 +194,22 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         if jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self.parallel = parallel
-        self._executor = FtrayExecutor(jobs, **self._remote_args)
+        given = {**getattr(self, "backend_kwargs", {}), **others}
+        self._setup = {name: given[name] for name in ("initializer", "initargs") if name in given}
+        self._executor = executor_for(jobs, self._setup, self._prepare_worker_env(jobs), self._remote_args)
         return jobs
 
     def start_call(self) -> None:
         self._batches = _Batches()
         self._shared = _Shared()  # In a `with Parallel()` block, the program may have changed arrays in place.
+        self._has_processes = self._executor is not None and self._executor.begin_loop(self._shares_arrays)
         # A program may change its globals between the results of a generator. Checkpoints are named by the arguments.
-        if not self.parallel.return_generator and get_core().checkpoints is None:
+        if not self.parallel.return_generator and (self._has_processes or not _has_checkpoints()):
             self._function = LastFunction()
 
     def stop_call(self) -> None:
+        if self._executor is not None:
+            self._executor.end_loop()
         self._batches = self._function = None  # An idle backend can be pickled.
 
     @contextmanager
@@ -229,7 +238,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         function = self._function
         if function is not None and (packed := function.pack(batch)) is not None:
             return packed, []
-        return self._shared.pack(batch) if self._shares_arrays else (batch, [])
+        return self._shared.pack(batch) if self._shares_arrays and not self._has_processes else (batch, [])
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         """Returns a batch's results or raises its exception."""
@@ -241,12 +250,26 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         if executor is not None:
             executor.terminate_workers()
         if ensure_ready:
-            self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, remote_args=self._remote_args)
+            self.configure(self.parallel.n_jobs, self.parallel, remote_args=self._remote_args, **self._setup)
 
     def terminate(self) -> None:
         """Cleans up after a `Parallel` call, or after the block that reuses the backend."""
         executor, self._executor = self._executor, None
-        if executor is not None:
+        if executor is not None and not self._has_processes:  # The next call reuses process workers.
             executor.shutdown(wait=False, cancel_futures=True)
         self._shared = _Shared()
         self.reset_batch_stats()
+
+
+def _cluster_cpus() -> float:
+    from ftray.api.cluster.capacity import reachable_cpus
+    from ftray.api.entry import get_core
+
+    get_core()
+    return reachable_cpus() or 1.0
+
+
+def _has_checkpoints() -> bool:
+    from ftray.api.entry import get_core
+
+    return get_core().checkpoints is not None

@@ -16,9 +16,9 @@ from operator import itemgetter
 from typing import Any
 
 from ftray.base.serialization.codec import serialize
+from ftray.base.serialization.reductions import SCALARS
 from ftray.exceptions import SerializationError
-from ftray.util.call_engine import is_plain_function
-from ftray.util.multiprocessing.worker import SCALARS
+from ftray.util.batches import is_plain_function
 
 
 def argument_types(batch: Any) -> set[type]:

@@ -17,9 +17,15 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from ftray.api.actor import ActorClass, ActorHandle, kill
+from ftray.api.cluster.capacity import reachable_cpus
+from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
+from ftray.api.job_config import with_variable
+from ftray.api.lifecycle import init, is_initialized
 from ftray.api.objects import put
+from ftray.base.preload.scanning import Scan
 from ftray.base.serialization.codec import deserialize, dump_inband, serialize
+from ftray.base.serialization.reductions import SCALARS
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import (
@@ -30,18 +36,18 @@ from ftray.exceptions import (
     ObjectLostError,
     SerializationError,
 )
+from ftray.features.core import core_or_none
 from ftray.owner.references.objects import FAILED, PENDING
 from ftray.owner.shell.objects.refs import ObjectRef, unreported
-from ftray.util.call_engine import CallEngine, is_plain_function
+from ftray.runtime_env import PRELOAD_VARIABLE
+from ftray.util.batches import CALL, RETRIES, Batch, Function, is_plain_function
+from ftray.util.call_engine import CallEngine
 from ftray.util.inheritance import Inheritance
 from ftray.util.multiprocessing.progress import PoolProgress
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_US,
-    DEATHS_MAX,
-    Batch,
     Effect,
     Fail,
-    Function,
     Kill,
     PoolScheduler,
     Report,
@@ -53,11 +59,9 @@ from ftray.util.multiprocessing.waiting import PoolArrivals
 from ftray.util.multiprocessing.worker import (
     AHEAD,
     BUNDLE_BYTES_MAX,
-    CALL,
     HANDED_BACK_PICKLED,
     LAST,
     PICKLED,
-    SCALARS,
     SMALL_BYTES_MAX,
     Answer,
     PoolWorker,
@@ -88,31 +92,26 @@ class _Worker(Struct):
     takes_bundles: bool = False
 
 
-def pickle_initializer(initializer: Callable[..., Any], initargs: tuple[Any, ...]) -> bytes:
-    """Returns the `initializer` of an `Engine`. Propagates pickling errors."""
-    return dump_inband(sent((initializer, initargs)))
-
-
 class Engine(CallEngine[Effect]):
     """Runs a pool's workers and jobs."""
 
     def __init__(
         self,
         size: int,
-        initializer: bytes | None,
+        setup: tuple[Callable[..., Any], tuple[Any, ...]] | None,
         batches_max: int | None,
         actor_options: dict[str, Any],
-        max_retries: int = DEATHS_MAX,
-        inherits_modules: bool = True,
-        initializer_function: Callable[..., Any] | None = None,
+        max_retries: int = RETRIES,
     ) -> None:
-        """`initializer_function` is the function in `initializer`. A `max_retries` of -1 sets no limit."""
+        """`setup` is an initializer with its arguments. A `max_retries` of -1 sets no limit."""
         core = get_core()
+        initializer = setup and dump_inband(sent(setup))
+        if initializer and Scan(initializer).sets_variables():  # It runs too late to change workers.
+            environment = with_variable(actor_options.get("runtime_env"), PRELOAD_VARIABLE, "0")
+            actor_options = {**actor_options, "runtime_env": environment}
         self._class = ActorClass(PoolWorker, actor_options)
-        # Globals that arrive later would overwrite those that an unknown initializer has set.
-        has_modules = inherits_modules and (initializer is None or initializer_function is not None)
-        self._inheritance: Any = Inheritance(core, actor_options, has_modules)
-        self._first_share = self._inheritance.share_of(initializer_function, is_initializer=True)
+        self._inheritance: Any = Inheritance(core, actor_options, has_modules=True)
+        self._first_share = self._inheritance.share_of(setup and setup[0], is_initializer=True)
         self.waiting = PoolArrivals(core, self.process, self.post)
         super().__init__(core, self.waiting)
         deaths_max = inf if max_retries < 0 else max_retries
@@ -153,21 +152,26 @@ class Engine(CallEngine[Effect]):
             self.scheduler.submit(batches)
         self.dispatch()
 
-    def submit_job(self, job: AsyncResult, batches: list[Batch]) -> None:
+    def check_session(self) -> None:
+        if core_or_none() is not self.core:
+            raise ValueError("Pool not running: its ftray session has ended")
+
+    def submit_job(self, job: AsyncResult, batches: list[Batch], may_split: bool = False) -> None:
         """Adds a job with its batches. Handlers are deferred here, so no job stays without them and blocks `join`."""
         self.add_job(job)
         self.submit(batches)
 
-    def submit_copy(self, batch: Batch) -> None:
-        """Submits a batch with its items as they are now."""
+    def submit_copy(self, batch: Batch) -> bool:
+        """Submits a batch with its items as they are now. Returns whether they are large."""
         if not SCALARS.issuperset(map(type, batch.items)):
             try:
-                batch.items = pack(self.core, batch.items, "items")
+                batch.packed = pack(self.core, batch.items, "items")
             except Exception as error:
                 self._complete(batch, False, _plain(error))
-                return
-            batch.is_packed = True
+                return False
+            batch.items = None
         self.submit([batch])
+        return isinstance(batch.packed, ObjectRef)
 
     def call(self, job: Callable[[], AsyncResult], func: Callable[..., Any], items: tuple[Any, Any]) -> Outcome:
         """Runs one call and waits for its outcome. If a worker is idle, it calls that worker directly.
@@ -296,7 +300,7 @@ class Engine(CallEngine[Effect]):
 
     def _pack(self, run: Run) -> tuple[int, Any]:
         batch = run.batches[0]
-        packed = batch.items if batch.is_packed else pack(self.core, batch.items, "items")
+        packed = pack(self.core, batch.items, "items") if batch.packed is None else batch.packed
         if isinstance(packed, ObjectRef):
             run.is_small = False
             return batch.kind, packed
@@ -476,10 +480,23 @@ class Engine(CallEngine[Effect]):
         self.waiting.end()
 
 
+def join_cluster(address: str | None) -> None:
+    """Starts a session unless there is one."""
+    if address and not is_initialized():
+        init(address, ignore_reinit_error=True)
+    get_core()
+
+
+def default_size(actor_options: dict[str, Any]) -> int:
+    # The autoscaler launches nothing for actors that reserve no CPUs.
+    cpus = reachable_cpus() if actor_options.get("num_cpus") else cluster_resources().get("CPU", 1)
+    return max(1, int(cpus))
+
+
 def _small_pickle(batch: Batch) -> bytes | None:
-    if not batch.is_packed:
+    if batch.packed is None:
         return pickle_if_small(batch.items)
-    return batch.items if isinstance(batch.items, bytes) and len(batch.items) <= SMALL_BYTES_MAX else None
+    return batch.packed if isinstance(batch.packed, bytes) and len(batch.packed) <= SMALL_BYTES_MAX else None
 
 
 def _unpickled(ok: bool, pickled: bytes) -> Outcome:

@@ -1,41 +1,34 @@
-"""`Pool`: the interface and the semantics of `multiprocessing.Pool`; its workers are actors.
+"""`Pool`: the interface and the semantics of `multiprocessing.Pool`.
 
-Role: shell: argument checks, splitting work into batches, and pool states. The engine does the work.
+Role: shell: argument checks, splitting work into batches, and pool states. An engine does the work, with process
+workers (`process_engine.py`) or with actors (`engine.py`). Only the second imports the runtime.
 
-Improvements over the standard library: a dead worker is replaced and its batch is retried (up to three times; then the
-error says how the worker died); results pending at termination fail with `PoolTerminatedError` instead of hanging;
-functions need not be importable.
+Improvements over the standard library: a dead worker is replaced and its batch is retried; results pending at
+termination fail with `PoolTerminatedError` instead of hanging; functions need not be importable.
 
 Rejected: tasks instead of actors (no dedicated process for an initializer, and no way to stop running work).
 """
 
 from __future__ import annotations
 
-import logging
-import os
+import operator
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from ftray.api.cluster.capacity import reachable_cpus
-from ftray.api.context import cluster_resources
-from ftray.api.entry import get_core
-from ftray.api.job_config import with_variable
-from ftray.api.lifecycle import has_lost_session, init, is_initialized
-from ftray.base.preload.scanning import Scan
-from ftray.base.serialization.codec import dump_inband
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.features.core import core_or_none
-from ftray.runtime_env import PRELOAD_VARIABLE
-from ftray.util.multiprocessing.engine import Engine
+from ftray.util.batches import CALL, MAP, RETRIES, STAR, Batch, Function, check_retries
+from ftray.util.multiprocessing.process_engine import PoolProcesses
 from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUnorderedIterator
-from ftray.util.multiprocessing.scheduler import Batch, Function
-from ftray.util.multiprocessing.worker import CALL, MAP, STAR
+from ftray.util.processes.inheritance import choose_start, cpu_count
 
-log = logging.getLogger("ftray.util")
+if TYPE_CHECKING:
+    from ftray.util.multiprocessing import engine as actors
+
+    Engine: TypeAlias = actors.Engine | PoolProcesses
 
 RANGE_ITEMS_MIN = 1_000
 """From this length on, a slice of a range is quicker to send than a list of its numbers."""
@@ -60,14 +53,16 @@ class BrokenPoolError(FtrayError, RuntimeError):
 class Pool:
     """A pool of worker processes, like `multiprocessing.Pool`.
 
-    `processes` is the number of workers (default: the cluster's CPUs). Each runs `initializer(*initargs)` at startup,
-    and is replaced after `maxtasksperchild` batches. `context` is accepted and ignored. If no session is running, the
-    pool calls `ftray.init`, with `ray_address` (or `ftray_address`) if given. `ray_remote_args` are the workers' actor
-    options (`{"num_cpus": 1, "resources": {...}}`). By default workers reserve no CPU, so there may be more workers
-    than CPUs.
+    `processes` is the number of workers, by default that of the CPUs. Each runs `initializer(*initargs)` at startup,
+    and is replaced after `maxtasksperchild` batches. The batch of a worker that dies runs again, at most `max_retries`
+    times; -1 sets no limit.
 
-    Raises ValueError or TypeError for invalid arguments, SerializationError if the initializer cannot be pickled. An
-    exception in the initializer is raised by the results.
+    On one machine `context` starts the workers, as in the standard library. On a cluster they are actors, with
+    `ray_remote_args` as their options (`{"num_cpus": 1, "resources": {...}}`). By default these reserve no CPU. If no
+    session is running, the pool joins the cluster at `ray_address` (or `ftray_address`).
+
+    Raises ValueError or TypeError for invalid arguments, and the pickler's error if the initializer must be pickled and
+    cannot. An exception in the initializer is raised by the results.
     """
 
     def __init__(
@@ -81,9 +76,12 @@ class Pool:
         ray_remote_args: dict[str, Any] | None = None,
         *,
         ftray_address: str | None = None,
+        max_retries: int = RETRIES,
     ) -> None:
         self._state = CLOSE  # until there is something to shut down
+        processes = None if processes is None else operator.index(processes)
         _check_counts(processes, maxtasksperchild)
+        check_retries(max_retries)
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if ray_remote_args is not None and not isinstance(ray_remote_args, dict):
@@ -92,17 +90,19 @@ class Pool:
             raise ValueError(
                 "ray_address and ftray_address are aliases, but have different values: give only one of them"
             )
-        if context is not None:
-            log.info("a pool's `context` argument has no effect: the cluster starts its workers")
-        _begin_session(ftray_address or ray_address, processes)
-        if processes is None:
-            processes = _default_processes(ray_remote_args or {})
-        setup = None if initializer is None else dump_inband((initializer, tuple(initargs or ())))
-        self._processes = processes
-        options: dict[str, Any] = {"num_cpus": 0, **(ray_remote_args or {})}
-        if setup is not None and Scan(setup).sets_variables():  # It runs too late to change workers.
-            options["runtime_env"] = with_variable(options.get("runtime_env"), PRELOAD_VARIABLE, "0")
-        self._engine = Engine(processes, setup, maxtasksperchild, options)
+        address = ftray_address or ray_address
+        setup = None if initializer is None else (initializer, tuple(initargs or ()))
+        self._engine: Engine
+        if not (address or ray_remote_args) and (start := choose_start(context)) is not None:
+            self._processes = processes or cpu_count()
+            self._engine = PoolProcesses(start, self._processes, setup, maxtasksperchild, max_retries)
+        else:
+            from ftray.util.multiprocessing import engine as actors
+
+            options = {"num_cpus": 0, **(ray_remote_args or {})}
+            actors.join_cluster(address)
+            self._processes = processes or actors.default_size(options)
+            self._engine = actors.Engine(self._processes, setup, maxtasksperchild, options, max_retries)
         self._state = RUN
 
     # --- one call ----------------------------------------------------------------------------------------------------
@@ -180,6 +180,7 @@ class Pool:
         if chunksize is not None:
             _check_chunksize(chunksize)
         items = iterable if isinstance(iterable, range) else list(iterable)
+        may_split = chunksize is None
         if chunksize is None:
             chunksize = -(-len(items) // (self._processes * 4)) or 1
         if isinstance(items, range) and chunksize < RANGE_ITEMS_MIN:
@@ -187,10 +188,12 @@ class Pool:
         batches = [items[i : i + chunksize] for i in range(0, len(items), chunksize)]
         result = AsyncResult(self, engine, len(batches), False, callback, error_callback)
         if batches:
-            self._submit(engine, result, kind, func, batches)
+            self._submit(engine, result, kind, func, batches, may_split)
         return result
 
-    def _submit(self, engine: Engine, job: AsyncResult, kind: int, func: Any, batches: list[Any]) -> None:
+    def _submit(
+        self, engine: Engine, job: AsyncResult, kind: int, func: Any, batches: list[Any], may_split: bool = False
+    ) -> None:
         try:
             function = engine.function(func)
         except Exception as error:  # a pickling error becomes the job's result
@@ -200,9 +203,8 @@ class Pool:
                 job.deliver(Batch(job, index, kind, Function(None, None), None), False, error)
             return
         sizes = [1 if kind == CALL else len(items) for items in batches]
-        engine.submit_job(
-            job, [Batch(job, index, kind, function, items, sizes[index]) for index, items in enumerate(batches)]
-        )
+        made = [Batch(job, index, kind, function, items, sizes[index]) for index, items in enumerate(batches)]
+        engine.submit_job(job, made, may_split)
 
     # --- iterators ---------------------------------------------------------------------------------------------------
 
@@ -247,8 +249,7 @@ class Pool:
         if self._state != RUN:
             raise ValueError("Pool not running")
         engine = self._engine
-        if core_or_none() is not engine.core:
-            raise ValueError("Pool not running: its ftray session has ended")
+        engine.check_session()
         broken = engine.scheduler.broken
         if broken is not None:
             raise BrokenPoolError(f"no worker of the pool can start: {broken}") from broken
@@ -294,39 +295,19 @@ class Pool:
         return f"<ftray.util.multiprocessing.Pool state={self._state} processes={getattr(self, '_processes', 0)}>"
 
     @property
-    def _pool(self) -> list[int]:
-        """One number per worker, for programs that read its length."""
-        return list(self._engine.scheduler.workers)
+    def _pool(self) -> list[Any]:
+        """The processes of process workers, or a number for each actor."""
+        engine = self._engine
+        return engine.processes() if isinstance(engine, PoolProcesses) else list(engine.scheduler.workers)
 
 
-def _check_counts(processes: object, maxtasksperchild: object) -> None:
-    if processes is not None:
-        if isinstance(processes, bool) or not isinstance(processes, int):
-            raise TypeError(f"processes must be a whole number, not {processes!r}")
-        if processes < 1:
-            raise ValueError(f"Number of processes must be at least 1, not {processes}")
+def _check_counts(processes: int | None, maxtasksperchild: object) -> None:
+    if processes is not None and processes < 1:
+        raise ValueError(f"Number of processes must be at least 1, not {processes}")
     if maxtasksperchild is not None and (
         isinstance(maxtasksperchild, bool) or not isinstance(maxtasksperchild, int) or maxtasksperchild < 1
     ):
         raise ValueError(f"maxtasksperchild must be a positive int or None, not {maxtasksperchild!r}")
-
-
-def _default_processes(actor_options: dict[str, Any]) -> int:
-    # The autoscaler launches nothing for actors that reserve no CPUs.
-    cpus = reachable_cpus() if actor_options.get("num_cpus") else cluster_resources().get("CPU", 1)
-    return max(1, int(cpus))
-
-
-def _begin_session(address: str | None, processes: int | None) -> None:
-    """Joins the cluster at `address` or starts a session with one CPU per process, unless there is a session."""
-    if is_initialized():
-        return
-    if address:
-        init(address, ignore_reinit_error=True)
-    elif processes is None or os.environ.get("FTRAY_ADDRESS") or has_lost_session():
-        get_core()
-    else:  # another thread may have been faster
-        init(num_cpus=processes, ignore_reinit_error=True).auto_initialized = True
 
 
 def _check_callable(func: Any) -> None:
@@ -335,7 +316,5 @@ def _check_callable(func: Any) -> None:
 
 
 def _check_chunksize(chunksize: int) -> None:
-    if isinstance(chunksize, bool) or not isinstance(chunksize, int):
-        raise TypeError(f"chunksize must be a whole number, not {chunksize!r}")
-    if chunksize < 1:
+    if operator.index(chunksize) < 1:
         raise ValueError(f"Chunksize must be 1+, not {chunksize}")

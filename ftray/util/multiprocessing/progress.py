@@ -14,7 +14,7 @@ from ftray.base.ids import INDEX0
 from ftray.base.wire.progress_queries import PoolTicket, Ticket
 from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.multiprocessing.scheduler import Batch
+from ftray.util.batches import Batch
 
 
 @dataclass(slots=True)

@@ -9,7 +9,6 @@ is done, so a pool does not end while a result is pending. A signal handler's ex
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -21,21 +20,22 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
 from ftray.base.wire.user_signals import deferred, uninterrupted
-from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.owner.shell.runtime.interrupts import deliver_signals
-from ftray.util.multiprocessing.scheduler import Batch, Function
-from ftray.util.multiprocessing.worker import MAP
+from ftray.util.batches import MAP, Batch, Function
 
 if TYPE_CHECKING:
-    from ftray.util.multiprocessing.engine import Engine
-
-log = logging.getLogger("ftray.util")
+    from ftray.util.multiprocessing.pool import Engine
 
 AHEAD_BATCHES = 64
 AHEAD_BUNDLES = 4
 """For each worker, `imap` reads so many unfinished batches or bundles ahead from its iterable, whichever is more."""
 AHEAD_STORED = 3
-"""The same for batches that take space in the object store."""
+"""The same for batches that are large."""
+
+
+def _deliver_signals() -> None:
+    from ftray.owner.shell.runtime.interrupts import deliver_signals  # Only a session defers signals.
+
+    deliver_signals()
 
 
 class AsyncResult:
@@ -80,7 +80,7 @@ class AsyncResult:
         if not self._done:
             self._engine.waiting.wait_until(self.ready, timeout)
             if deferred:
-                deliver_signals()
+                _deliver_signals()
 
     def get(self, timeout: float | None = None) -> Any:
         """Waits for the result and returns it. Raises the call's exception (for a map, that of the first failed batch),
@@ -128,8 +128,10 @@ class AsyncResult:
         try:
             callback(self._value)
         except Exception:
+            import logging
+
             name = getattr(callback, "__qualname__", repr(callback))
-            log.exception("a callback of a pool raised: %s", name)
+            logging.getLogger("ftray.util").exception("a callback of a pool raised: %s", name)
         finally:
             self._set_done()
 
@@ -192,7 +194,7 @@ class IMapIterator(Iterator[Any]):
                 if not self._engine.waiting.wait_until(self._has_next, left_s):
                     raise TimeoutError(f"no result within {timeout:g} s")
             if deferred:
-                deliver_signals()
+                _deliver_signals()
             try:
                 return self._take_result()
             except _TakenByOtherThread:
@@ -240,8 +242,7 @@ class IMapIterator(Iterator[Any]):
                     raise scheduler.broken
                 self._submitted += 1
                 batch = Batch(self, self._submitted - 1, MAP, function, chunk, len(chunk))
-                engine.submit_copy(batch)
-                if isinstance(batch.items, ObjectRef):
+                if engine.submit_copy(batch):
                     ahead_max = scheduler.size * AHEAD_STORED
                 else:
                     ahead_max = scheduler.size * max(AHEAD_BATCHES, AHEAD_BUNDLES * function.bundle_max)

@@ -36,7 +36,8 @@ from typing import Any
 
 from msgspec import Struct, field
 
-DEATHS_MAX = 3
+from ftray.util.batches import RETRIES, Batch
+
 STARTS_FAILED_MAX = 3
 AHEAD_US = 16_000.0
 """A worker accepts batches ahead while its expected work is below this many microseconds."""
@@ -54,45 +55,6 @@ BUNDLE_MAX = 256
 STARTING = "starting"
 SERVING = "serving"
 STOPPING = "stopping"
-
-
-class Function(Struct, eq=False):
-    """The function that batches run, in its wire form, with what is known about its calls.
-
-    `data` is a pickle (or a reference to one in the store), and `keep` says whether workers cache the unpickled
-    function. If `keep` is None, `data` is the function itself.
-    """
-
-    data: Any
-    keep: bool | None
-    item_us: float = inf
-    """Moving average of microseconds per item; infinite if unknown."""
-    bundle_max: int = 1
-    """How many batches its next bundle may have."""
-    share: Any = None
-    """What its calls inherit from the program (`inheritance.py`)."""
-
-
-class Batch(Struct, eq=False):
-    """Calls that succeed or fail together. `job` and `items` are opaque here; `size` is the number of items."""
-
-    job: Any
-    index: int
-    kind: int
-    function: Function
-    items: Any
-    size: int = 1
-    number: int = 0
-    """Position in submission order."""
-    deaths: int = 0
-    newest_worker: int = 0
-    """The number of the newest worker when the batch was submitted."""
-    lost_node: str = ""
-    """The latest node whose loss has counted as a death."""
-    solo: bool = False
-    """Whether the batch must be its worker's only batch."""
-    is_packed: bool = False
-    """Whether `items` is already a pickle, or a reference to one."""
 
 
 class StartWorker(Struct, frozen=True):
@@ -174,7 +136,7 @@ class PoolScheduler:
     """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
     def __init__(
-        self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX, deaths_max: float = DEATHS_MAX
+        self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX, deaths_max: float = RETRIES
     ) -> None:
         self.depth_max = min(depth_max, AHEAD_MAX) if deaths_max else 1
         self.deaths_max = deaths_max

@@ -34,24 +34,19 @@ from ftray.base import system
 from ftray.base.backoff import Backoff
 from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import deserialize, serialize
-from ftray.base.serialization.reductions import PROTOCOL
+from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.exceptions import ActorExit
 from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
+from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
 from ftray.util.inheritance import Heir, Share
 from ftray.util.pool_values import sent
 
-CALL = 0
-"""A batch's `items` are the `(args, kwargs)` of one call."""
-MAP = 1
-"""A batch's `items` are a list of arguments."""
-STAR = 2
-"""A batch's `items` are a list of argument tuples."""
 PICKLED = 8
-"""Flag added to the above: `items` is pickled."""
+"""A flag of a batch's kind: `items` is pickled."""
 LAST = 16
 """Flag for workers that take bundles: nothing will queue behind the batch, so it needs no monitor."""
 AHEAD = 32
@@ -72,8 +67,6 @@ HANDED_BACK_PICKLED = serialize(HANDED_BACK).to_bytes()
 
 Answer = tuple[bool, Any, float]
 """(True, result or list of results, microseconds) or (False, exception, microseconds)."""
-
-SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 
 
 def pickle_if_small(value: Any) -> bytes | None:
@@ -222,10 +215,7 @@ class PoolWorker:
                 with SeparateCalls(items) as calls:
                     result = list(map(function, calls)) if kind == MAP else [function(*args) for args in calls]
             if kind == MAP and len(result) < len(items):  # `map` has taken the exception for the end of its items.
-                raise RuntimeError(
-                    "the function raised StopIteration in a worker of the pool, which would have dropped results: "
-                    "give `next` a default, or raise another exception"
-                )
+                raise RuntimeError(DROPPED_RESULTS)
             return True, result
         except ActorExit:
             raise

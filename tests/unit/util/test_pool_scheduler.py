@@ -6,18 +6,16 @@ import random
 
 import pytest
 
+from ftray.util.batches import RETRIES, Batch, Function
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_MAX,
     AHEAD_US,
     BRIEF_US,
     BUNDLE_MAX,
     BUNDLE_US,
-    DEATHS_MAX,
     STARTS_FAILED_MAX,
-    Batch,
     Effect,
     Fail,
-    Function,
     Kill,
     PoolScheduler,
     Run,
@@ -233,7 +231,7 @@ def test_a_killer_convicts_itself() -> None:
             rest.discard(sent[0])
             alive -= 1
     assert not rest
-    assert [each.deaths for each in batches] == [1, 0, DEATHS_MAX + 1]
+    assert [each.deaths for each in batches] == [1, 0, RETRIES + 1]
 
 
 def test_a_batch_waits_for_a_worker_that_has_started() -> None:
@@ -251,7 +249,7 @@ def test_a_lost_batch_goes_first_on_another_worker_and_fails_in_the_end() -> Non
     scheduler.submit([killer])
     scheduler.submit([other])
     number = 1
-    for _ in range(DEATHS_MAX):
+    for _ in range(RETRIES):
         scheduler.take_effects()
         scheduler.died(number, DEATH)
         assert scheduler.take_effects() == [StartWorker(number + 1)]
@@ -267,10 +265,10 @@ def test_a_lost_batch_goes_first_on_another_worker_and_fails_in_the_end() -> Non
 
 @pytest.mark.parametrize(("evidence", "deaths"), [({"is_unsent": True}, 0), ({"lost_node": "a"}, 1)])
 def test_a_batch_outlasts_many_workers_that_were_dead_before_it_came(evidence, deaths) -> None:
-    scheduler = scheduler_of(2 * DEATHS_MAX)
+    scheduler = scheduler_of(2 * RETRIES)
     innocent = batch()
     scheduler.submit([innocent])
-    for number in range(1, 2 * DEATHS_MAX + 1):
+    for number in range(1, 2 * RETRIES + 1):
         assert runs(scheduler) == [(number, 0)]
         scheduler.died(number, DEATH, **evidence)
     assert innocent.deaths == deaths
@@ -281,7 +279,7 @@ def test_a_batch_fails_if_all_its_new_workers_or_their_nodes_die(evidence) -> No
     scheduler = scheduler_of(1)
     killer = batch()
     scheduler.submit([killer])
-    for number in range(1, DEATHS_MAX + 3):
+    for number in range(1, RETRIES + 3):
         if Fail(killer, DEATH) in scheduler.take_effects():
             return
         scheduler.died(number, DEATH, **evidence(number))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ftray.util.multiprocessing.scheduler import Batch, Fail, Function, PoolScheduler, Run
+from ftray.util.batches import Batch, Function
+from ftray.util.multiprocessing.scheduler import Fail, PoolScheduler, Run
 
 
 def test_a_death_fails_one_batch_and_repeats_none():

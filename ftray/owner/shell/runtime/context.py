@@ -18,7 +18,7 @@ class TaskContext:
 
     __slots__ = (
         "known_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name",
-        "place", "scope", "task_id", "link", "progress", "pool_position", "is_repeated",
+        "place", "scope", "task_id", "link", "progress", "pool_position", "is_repeated", "ask_program",
     )  # fmt: skip
 
     caller: bytes
@@ -30,6 +30,8 @@ class TaskContext:
     pool_position: Callable[[], int]
     """Set only in an actor call that a `multiprocessing.Pool` retries, and that may therefore have progress. It
     makes the running batch the last of the call, and returns its position there."""
+    ask_program: Callable[..., Any]
+    """Set only in a process worker of a pool, whose program keeps its progress."""
     scope: Any
     """Set only in a job with checkpoints: what names the calls that it submits (`checkpoints/keys.py`)."""
 
@@ -68,3 +70,15 @@ def task_context(task_id: bytes, attempt: int, name: str, actor_id: bytes = b"")
 
 
 current_task: contextvars.ContextVar[TaskContext | None] = contextvars.ContextVar("ftray_task", default=None)
+
+
+class _PoolWorker:
+    """Set only in a process worker of a pool, which joins its program's session when a call first uses the API."""
+
+    join: Callable[[], Any] | None = None
+    """Returns this process's core."""
+    description: Callable[[], Any] | None = None
+    """Returns what the workers of a pool in this worker need to join that session too."""
+
+
+pool_worker = _PoolWorker()

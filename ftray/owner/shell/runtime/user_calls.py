@@ -17,21 +17,21 @@ from itertools import chain, count
 from types import GeneratorType
 from typing import Any, Generic, TypeVar, cast
 
-from msgspec import Struct
-
 from ftray.owner.shell.runtime.context import TaskContext, current_task
 
 T = TypeVar("T")
 
 
-class UserCall(Struct):
-    task: TaskContext | None
-    parent: UserCall | None
-    label: object
-    """A value whose `str` distinguishes the call from the others of its parent, or a function that returns such a
-    value."""
-    progress: Any = None
-    """Belongs to `api/task_progress.py`."""
+class UserCall:
+    __slots__ = ("label", "parent", "progress", "task")
+
+    def __init__(self, task: TaskContext | None, parent: UserCall | None, label: object) -> None:
+        self.task = task
+        self.parent = parent
+        self.label = label
+        """A value whose `str` distinguishes the call from the others of its parent, or a function that returns one."""
+        self.progress: Any = None
+        """Belongs to `api/task_progress.py`."""
 
     def name(self) -> str:
         parent = self.parent

@@ -1,0 +1,100 @@
+"""The units of work of a pool or executor, for both kinds of workers.
+
+Role: pure data. A pool that needs no session imports it, so it uses no library.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any
+
+CALL = 0
+"""A batch's `items` are the `(args, kwargs)` of one call."""
+MAP = 1
+"""A batch's `items` are a list of arguments."""
+STAR = 2
+"""A batch's `items` are a list of argument tuples."""
+RETRIES = 3
+DROPPED_RESULTS = (
+    "the function raised StopIteration in a worker of the pool, which would have dropped results: give `next` a "
+    "default, or raise another exception"
+)
+
+
+class Function:
+    """The function that batches run, in its engine's wire form, with what is known about its calls.
+
+    `keep` says whether workers cache the unpickled function. If `keep` is None, `data` is the function itself. `share`
+    is what its calls inherit on cluster workers (`inheritance.py`).
+    """
+
+    __slots__ = ("bundle_max", "data", "item_us", "keep", "share")
+
+    def __init__(self, data: Any, keep: bool | None, item_us: float = inf, share: Any = None) -> None:
+        self.data = data
+        self.keep = keep
+        self.share = share
+        self.item_us = item_us
+        """Moving average of microseconds per item; infinite if unknown."""
+        self.bundle_max = 1
+        """How many batches its next bundle may have."""
+
+
+class Batch:
+    """Calls that succeed or fail together. `size` is the number of items."""
+
+    number = 0
+    """Position in submission order."""
+    deaths = 0
+    newest_worker = 0
+    """The number of the newest cluster worker when the batch was submitted."""
+    lost_node = ""
+    """The latest node whose loss has counted as a death."""
+    solo = False
+    """Whether the batch must be its worker's only batch."""
+    packed: Any = None
+    """The pickled items, once they are fixed."""
+    kept: dict[Any, Any] | None = None
+    """What a process worker has left with the program: each call's progress, and the references in its result."""
+
+    def __init__(self, job: Any, index: int, kind: int, function: Function, items: Any, size: int = 1) -> None:
+        self.job = job
+        self.index = index
+        self.kind = kind
+        self.function = function
+        self.items = items
+        self.size = size
+
+
+def is_plain_function(function: Callable[..., Any]) -> bool:
+    """Whether a callable has no state of its own, so that one pickle serves all its calls."""
+    if isinstance(function, FunctionType):
+        return function.__closure__ is None
+    return isinstance(function, BuiltinFunctionType) and isinstance(function.__self__, ModuleType)
+
+
+def name_of(function: Any) -> str:
+    """Returns a non-empty name for a callable, for use in errors."""
+    while isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__name__", None)
+    return name if isinstance(name, str) and name else type(function).__name__
+
+
+def timing_key(function: Callable[..., Any]) -> Any:
+    """Returns a key shared by callables with similar run times, so that they are measured together."""
+    while isinstance(function, partial):
+        function = function.func
+    function = getattr(function, "__func__", function)
+    code = getattr(function, "__code__", None)
+    return code if code is not None else type(function)
+
+
+def check_retries(max_retries: object) -> None:
+    if isinstance(max_retries, bool) or not isinstance(max_retries, int):
+        raise TypeError(f"max_retries must be a whole number, not {max_retries!r}")
+    if max_retries < -1:
+        raise ValueError(f"max_retries must be 0 or more, or -1 for no limit, not {max_retries}")

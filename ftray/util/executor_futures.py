@@ -1,0 +1,102 @@
+"""What an executor's two engines share: its calls, their futures and errors, and the end of the program.
+
+Role: shell.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import weakref
+from concurrent.futures import Future, InvalidStateError
+from concurrent.futures.process import BrokenProcessPool
+from threading import _register_atexit  # type: ignore[attr-defined]
+from typing import Any
+
+from ftray.exceptions import WorkerCrashedError
+
+log = logging.getLogger("concurrent.futures")
+"""The standard executors' logger, which reports initializer failures."""
+
+SHUT_DOWN = "cannot schedule new futures after shutdown"
+
+
+class BrokenFtrayExecutor(BrokenProcessPool):
+    """The executor accepts no more calls: its initializer failed or its session ended. Create a new executor."""
+
+
+class CallCrashedError(WorkerCrashedError, BrokenProcessPool):
+    """The worker died while running the call, and `max_retries` is exhausted. The executor remains usable.
+
+    It is a BrokenProcessPool, which the standard library raises when a worker dies.
+    """
+
+
+class Call:
+    """One submitted call, from the queue to its result; `chunked`: a list of calls of one function."""
+
+    cost_us = 0
+    ticket = 0
+    """Positive if the worker may refuse it."""
+    number = 0
+    """The call's first ticket, which gives the order of submission."""
+    outcome: tuple[Any, BaseException | None] | None = None
+
+    def __init__(
+        self, future: Future[Any], function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], chunked: bool = False
+    ) -> None:
+        self.future = future
+        self.function = function
+        self.args = args
+        self.kwargs = kwargs
+        self.chunked = chunked
+
+
+def start(future: Future[Any]) -> bool:
+    """Marks a future as running. Returns False if it was cancelled, or completed elsewhere."""
+    try:
+        return future.set_running_or_notify_cancel()
+    except (RuntimeError, InvalidStateError):
+        return False
+
+
+def complete(future: Future[Any], value: Any, error: BaseException | None) -> None:
+    """Sets a future's outcome; its callbacks run here."""
+    try:
+        if error is None:
+            future.set_result(value)
+        else:
+            future.set_exception(error)
+    except InvalidStateError:
+        pass  # already completed elsewhere
+    except BaseException:  # the future itself logs and drops any Exception
+        if threading.current_thread() is threading.main_thread():
+            raise
+        log.exception("a done-callback of %r failed", future)
+
+
+# --- the end of the program -------------------------------------------------------------------------------------------
+
+engines: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The engines that have had calls."""
+_exiting = False
+
+
+def check_not_exiting() -> None:
+    if _exiting:
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+
+def _finish_all() -> None:
+    """Finishes submitted calls before the interpreter and the session end, as standard pools do."""
+    global _exiting
+    _exiting = True
+    own = [engine for engine in list(engines) if engine.pid == os.getpid()]
+    for engine in own:
+        engine.close(cancel_futures=False)
+    for engine in own:
+        engine.join()
+
+
+_register_atexit(_finish_all)

@@ -1,0 +1,172 @@
+"""Chooses whether and how process workers start, and tracks which globals of the main program they have.
+
+Role: shell. A function or class that a worker has is pickled by name, as the standard library does, and runs with the
+worker's globals. Only what would fail there is sent by value (`by_value.py`): lambdas, closures, and what the program
+has defined too late for the worker to have it.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cache, cached_property
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from ftray.base import system
+from ftray.base.serialization.instructions import codes_of
+
+MAIN_NAMES = ("__main__", "__mp_main__")
+"""A spawned worker imports the main program under the second name."""
+DEFINITIONS = (FunctionType, type, ModuleType, type(cache(len)))
+CLUSTER_VARIABLES = ("FTRAY_ADDRESS", "FTRAY_FORCED_ADDRESS", "FTRAY_CHECKPOINT_DIR")
+
+
+def is_work_local() -> bool:
+    """Whether calls without ftray's options need nothing of a session, and can only run on this machine."""
+    if sys.platform != "linux" or not system.owns_interpreter or any(map(os.environ.get, CLUSTER_VARIABLES)):
+        return False
+    if "ftray.features.core" not in sys.modules:
+        return True
+    from ftray.util.processes.session import is_dispensable
+
+    return is_dispensable()
+
+
+def cpu_count() -> int:
+    """The default number of process workers: the CPUs of the program's session, or else the standard library's."""
+    if (runtime := sys.modules.get("ftray.features.core")) is not None and runtime.core_or_none() is not None:
+        from ftray.api.context import cluster_resources
+
+        return max(1, int(cluster_resources().get("CPU", 1)))
+    return getattr(os, "process_cpu_count", os.cpu_count)() or 1
+
+
+def main_globals() -> dict[str, Any]:
+    return vars(sys.modules["__main__"])
+
+
+class Inheritance:
+    """The globals of the main program that workers have from their start.
+
+    Without `names` they have no main program, and each function that is sent has globals of its own. With `has_data`
+    their variables have the present values; otherwise only the definitions are known to be the same.
+    """
+
+    def __init__(self, names: Iterable[str] | None, has_data: bool = False, is_worker: bool = False) -> None:
+        self.names = None if names is None else frozenset(names)
+        self.is_worker = is_worker
+        self._values: dict[str, Callable[[], object]] = {}
+        self._late: dict[Any, tuple[str, ...]] = {}
+        for name, value in main_globals().copy().items():
+            if name in (self.names or ()) and (has_data or issubclass(type(value), DEFINITIONS)):
+                self.note(name, value)
+
+    def note(self, name: str, value: object) -> None:
+        try:
+            self._values[name] = weakref.ref(value)  # The program's finalisers must not wait for a pool.
+        except TypeError:
+            self._values[name] = lambda: value
+
+    def has(self, name: str, value: object) -> bool:
+        known = self._values.get(name)
+        return known is not None and known() is value and (value is not None or type(known) is not weakref.ref)
+
+    def has_definition(self, definition: Any) -> bool:
+        """Whether the other side finds a function or class of the main program under its name."""
+        name = definition.__qualname__.partition(".")[0]
+        return "<" not in definition.__qualname__ and self.has(name, main_globals().get(name))
+
+    def late_globals(self, definition: Any) -> tuple[str, ...]:
+        """The globals that a definition reaches, and that the program has made after workers got their own."""
+        if (found := self._late.get(definition)) is None:
+            late = () if self.is_worker else self._mentioned.intersection(main_globals()) - (self.names or set())
+            if late:
+                from ftray.util.processes.by_value import globals_reached
+
+                late &= globals_reached(definition)
+            found = self._late[definition] = tuple(late)
+        return found
+
+    @cached_property
+    def _mentioned(self) -> set[str]:
+        """The names in the code that workers have. Most programs have no late global among them, and need no walk."""
+        values = [value for known in self._values.values() if issubclass(type(value := known()), DEFINITIONS)]
+        values = [each for each in values if getattr(each, "__dict__", {}).get("__module__", "__main__") == "__main__"]
+        values += [method for each in values if isinstance(each, type) for method in vars(each).values()]
+        values += [vars(each).get("__wrapped__") for each in values if issubclass(type(each), DEFINITIONS)]
+        codes = [each.__code__ for each in values if type(each) is FunctionType and each.__globals__ is main_globals()]
+        return {name for code in codes for inner in codes_of(code) for name in inner.co_names}
+
+
+class Start:
+    """How workers are started: by a context of `multiprocessing`, with further arguments for its `Process`.
+
+    `imported` has the globals that a worker gets by importing the main program. It is None for a forked worker, and for
+    one without the main program."""
+
+    def __init__(self, context: Any, imported: Iterable[str] | None = None, **arguments: Any) -> None:
+        self.context = context
+        self.forks: bool = context.get_start_method() == "fork"
+        self.arguments = arguments
+        self._imported = imported
+
+    def inheritance(self) -> Inheritance:
+        """Returns what a worker has that starts now."""
+        return Inheritance(main_globals(), has_data=True) if self.forks else Inheritance(self._imported)
+
+
+def choose_start(context: Any, default_method: str | None = None) -> Start | None:
+    """Returns how the original would start workers. None if cluster workers must serve instead.
+
+    A script without a main guard cannot be imported by a worker. It was written for `fork`, and gets that method
+    unless it has asked for another one."""
+    if not is_work_local():
+        return None
+    method = default_method or multiprocessing.get_start_method(allow_none=True)
+    chosen = context or multiprocessing.get_context(method)
+    if chosen.get_start_method() == "fork":
+        return Start(chosen)
+    if (imported := _imported_globals()) is not None:
+        return Start(chosen, imported)
+    is_default = context is None and method in (default_method, multiprocessing.get_all_start_methods()[0])
+    return Start(multiprocessing.get_context("fork")) if is_default else None
+
+
+def _imported_globals() -> set[str] | None:
+    """The globals that an import of the main program sets. None if the import would reach this call."""
+    import ast
+    import dis
+    from pathlib import Path
+
+    space = main_globals()
+    module_name = getattr(space.get("__spec__"), "name", "")
+    if not space.get("__file__") or module_name.rpartition(".")[2] == "__main__":
+        return set()  # `multiprocessing` imports no such program.
+    try:
+        tree = ast.parse(Path(space["__file__"]).read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return None
+    guards = [each for each in ast.walk(tree) if isinstance(each, ast.If) and "__name__" in ast.unparse(each.test)]
+    if (line := _line_of_main()) and not any(each.lineno <= line <= (each.end_lineno or 0) for each in guards):
+        return None
+    for guard in guards:
+        guard.body = [ast.Pass()]
+    code: CodeType = compile(ast.fix_missing_locations(tree), space["__file__"], "exec", dont_inherit=True)
+    return {step.argval for step in dis.get_instructions(code) if step.opname in ("STORE_NAME", "STORE_GLOBAL")}
+
+
+def _line_of_main() -> int:
+    """The line that the top level of the main program is running, or 0."""
+    with suppress(KeyError):
+        frame: Any = sys._current_frames()[threading.main_thread().ident or 0]
+        while frame is not None:
+            if frame.f_globals is main_globals() and frame.f_code.co_name == "<module>":
+                return int(frame.f_lineno)
+            frame = frame.f_back
+    return 0
