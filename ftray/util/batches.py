@@ -33,13 +33,15 @@ class Function:
 
     __slots__ = ("bundle_max", "data", "item_us", "keep", "share")
 
-    def __init__(self, data: Any, keep: bool | None, item_us: float = inf, share: Any = None) -> None:
+    def __init__(
+        self, data: Any, keep: bool | None, item_us: float = inf, bundle_max: int = 1, share: Any = None
+    ) -> None:
         self.data = data
         self.keep = keep
         self.share = share
         self.item_us = item_us
         """Moving average of microseconds per item; infinite if unknown."""
-        self.bundle_max = 1
+        self.bundle_max = bundle_max
         """How many batches its next bundle may have."""
 
 

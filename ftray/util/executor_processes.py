@@ -8,9 +8,10 @@ from __future__ import annotations
 import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any
 
-from ftray.exceptions import DeathCause, TaskCancelledError, TaskError
+from ftray.exceptions import DeathCause, SerializationError, TaskCancelledError, TaskError
 from ftray.util.batches import CALL, STAR, Batch, Function, is_plain_function, name_of, timing_key
 from ftray.util.executor_futures import (
     SHUT_DOWN,
@@ -65,7 +66,7 @@ class ExecutorProcesses(ProcessEngine):
         except Exception as error:
             self.check_open()
             for each in new:
-                complete(each.future, None, error)
+                complete(each.future, None, _error_of(error, name_of(function)))
             return
         if len(batches) == 1:
             self.pack_early(batches[0])
@@ -114,8 +115,12 @@ class ExecutorProcesses(ProcessEngine):
 
 def _error_of(value: Failure | DeathCause | BaseException, name: str) -> BaseException:
     if isinstance(value, DeathCause):
-        return CallCrashedError(value)
-    if not isinstance(value, Failure):
-        return value
-    BaseException.__setattr__(value.error, "__cause__", TaskError(name, value.traceback, None, value.pid))
-    return value.error
+        return CallCrashedError(replace(value, what=name))
+    error = value.error if isinstance(value, Failure) else value
+    if type(error) is TypeError and (not isinstance(value, Failure) or value.of_result is not None):
+        error = SerializationError(f"an argument or the result of {name} cannot be pickled: {error}")
+    if isinstance(value, Failure):
+        remote = TaskError(name, value.traceback, None, value.pid)
+        remote.__cause__ = error.__cause__
+        BaseException.__setattr__(error, "__cause__", remote)
+    return error

@@ -23,14 +23,14 @@ from contextlib import contextmanager
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
-from joblib import cpu_count
+import joblib
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ftray.base.serialization.pickler import is_ndarray
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.joblib.functions import LastFunction, argument_types
 from ftray.util.joblib.workers import LoopExecutor, executor_for
-from ftray.util.processes.inheritance import is_work_local
+from ftray.util.processes.inheritance import cpu_count, is_work_local
 
 if TYPE_CHECKING:
     from ftray.owner.shell.objects.refs import ObjectRef
@@ -176,7 +176,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             return 1
         if n_jobs > 0:
             return n_jobs
-        cpus = cpu_count() if not self._remote_args and is_work_local() else _cluster_cpus()
+        cpus = cpu_count(joblib.cpu_count) if not self._remote_args and is_work_local() else _cluster_cpus()
         needs = self._remote_args.get("num_cpus") or 1.0
         least = 2 if self._remote_args else 1  # joblib runs a single job in this process, without the options.
         return max(int(cpus / needs) + 1 + n_jobs, least)

@@ -8,9 +8,8 @@ rebound since. They never replace a value that the worker's own code has assigne
 from __future__ import annotations
 
 import pickle
-import pkgutil
-import sys
 from collections.abc import Mapping
+from functools import reduce
 from importlib import import_module
 from types import FunctionType
 from typing import Any
@@ -21,7 +20,7 @@ from ftray.base.serialization import by_value
 from ftray.base.serialization.pickler import Pickler
 from ftray.base.serialization.reached_code import Reach, SentCode
 from ftray.util.processes import pickling
-from ftray.util.processes.inheritance import DEFINITIONS, MAIN_NAMES, Inheritance, main_globals
+from ftray.util.processes.inheritance import DEFINITIONS, MAIN_NAMES, Inheritance, has_own_module, main_globals
 
 
 class ValuePickler(Pickler):
@@ -41,12 +40,12 @@ class ValuePickler(Pickler):
             return (_find, (obj.__qualname__,), late, None, None, _add_globals) if late else NotImplemented
         parts = super().reducer_override(obj)
         if parts is NotImplemented and obj.__module__ == "__mp_main__":  # cloudpickle takes it for a module.
-            reduce = self._dynamic_function_reduce if type(obj) is FunctionType else cloudpickle._class_reduce
-            parts = by_value.reduced(reduce(obj), obj)
+            reducer = self._dynamic_function_reduce if type(obj) is FunctionType else cloudpickle._class_reduce
+            parts = by_value.reduced(reducer(obj), obj)
         if parts is NotImplemented or type(obj) is not FunctionType:
             return parts
         module = obj.__globals__.get("__name__", "")
-        if getattr(sys.modules.get(module), "__dict__", None) is not obj.__globals__:
+        if module not in MAIN_NAMES and not has_own_module(obj):
             return parts
         make, (code, _, *arguments), state, *_ = parts
         used, state[1]["__globals__"] = state[1]["__globals__"], {}
@@ -88,11 +87,12 @@ class _GlobalsOf:
 def _globals_of(module: str) -> dict[str, Any]:
     if pickling.own.inheritance is not None:
         by_value.share_globals()  # A class that arrives again then keeps what the worker has assigned to it.
-    return vars(import_module(module))
+    return main_globals() if module == "__main__" else vars(import_module(module))
 
 
 def _find(name: str) -> Any:
-    return pkgutil.resolve_name(f"__main__:{name}")
+    first, *others = name.split(".")
+    return reduce(getattr, others, main_globals()[first])
 
 
 def _add_globals(definition: object, variables: dict[str, Any]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import signal
 import socket
 import time
 import weakref
@@ -24,14 +25,17 @@ LEAVE_S = 10.0
 """How long an idle worker may take to leave the program's session."""
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+_processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def _close_sockets() -> None:
+def _forget_workers() -> None:
     for each in list(_sockets):
         each.close()
+    # At the exit of a plain fork, `multiprocessing` would end these workers.
+    multiprocessing.process._children.difference_update(_processes)  # type: ignore[attr-defined]
 
 
-os.register_at_fork(after_in_child=_close_sockets)
+os.register_at_fork(after_in_child=_forget_workers)
 
 
 class Member:
@@ -75,6 +79,7 @@ class Crew:
             process.start()
         finally:
             own._config["daemon"] = is_daemon
+        _processes.add(process)
         self.members[process.sentinel] = Member(process, self._free.pop())
         return int(process.sentinel)
 
@@ -97,7 +102,7 @@ class Crew:
             _join(members, TERMINATE_S)
             for member in members:
                 if member.process.exitcode is None:
-                    os.kill(member.process.pid, 9)
+                    os.kill(member.process.pid, signal.SIGKILL)
         for member in members:
             member.process.join()
         self.members.clear()

@@ -30,7 +30,7 @@ from ftray.util.processes import channel
 from ftray.util.processes.backlog import Backlog, Parcel
 from ftray.util.processes.channel import IS_READY, IS_WANTED, NO_WAIT, PARCEL, STARTED, File, Receiver, entries_of
 from ftray.util.processes.crew import Crew, Member
-from ftray.util.processes.inheritance import Start
+from ftray.util.processes.inheritance import Start, may_bundle
 from ftray.util.processes.pickling import Packed, Packer, unpack
 from ftray.util.processes.worker import DONE, INITIALIZER_FAILED, REQUEST, Failure, Initializer, Role
 
@@ -47,10 +47,8 @@ class ProcessEngine(ABC):
         and the errors of pickling the initializer."""
         self.lock = threading.RLock()
         """For the subclass and its jobs. It is re-entrant, since a finaliser may submit."""
-        sends_ahead = os.environ.get("FTRAY_PIPELINE_DEPTH_MAX") != "1"
-        self.backlog = Backlog(
-            size, inf if max_retries < 0 else max_retries, role.is_executor, sends_ahead and role.parcels_max is None
-        )
+        bundles = may_bundle() and role.parcels_max is None
+        self.backlog = Backlog(size, inf if max_retries < 0 else max_retries, role.is_executor, bundles)
         self.packer = Packer(start.inheritance())
         self.pid = os.getpid()
         self.is_closed = False

@@ -38,17 +38,51 @@ def is_work_local() -> bool:
     return is_dispensable()
 
 
-def cpu_count() -> int:
-    """The default number of process workers: the CPUs of the program's session, or else the standard library's."""
-    if (runtime := sys.modules.get("ftray.features.core")) is not None and runtime.core_or_none() is not None:
-        from ftray.api.context import cluster_resources
+def _core() -> Any:
+    """This process's core or None, without the cost of importing the runtime."""
+    return (runtime := sys.modules.get("ftray.features.core")) and runtime.core_or_none()
 
-        return max(1, int(cluster_resources().get("CPU", 1)))
-    return getattr(os, "process_cpu_count", os.cpu_count)() or 1
+
+def cpu_count(default: Callable[[], int] | None = None) -> int:
+    """The default number of process workers: the CPUs of the program's session, or else the original's number."""
+    if _core() is None:
+        return (default or getattr(os, "process_cpu_count", os.cpu_count))() or 1
+    from ftray.api.context import cluster_resources
+
+    return max(1, int(cluster_resources().get("CPU", 1)))
+
+
+def may_bundle() -> bool:
+    if (core := _core()) is None:
+        return os.environ.get("FTRAY_PIPELINE_DEPTH_MAX") != "1"
+    return bool(core.runtime.config.pipeline_depth_max > 1)
 
 
 def main_globals() -> dict[str, Any]:
-    return vars(sys.modules["__main__"])
+    """The globals of the main program's functions. In a spawned worker, its module has only a copy of them."""
+    space = vars(sys.modules["__main__"])
+    return _imported_main() or space if space.get("__name__") == "__mp_main__" else space
+
+
+@cache
+def _imported_main() -> dict[str, Any] | None:
+    functions = _functions_among(vars(sys.modules["__main__"]).values())
+    return next((each.__globals__ for each in functions if each.__globals__.get("__name__") == "__mp_main__"), None)
+
+
+def _functions_among(values: Iterable[Any]) -> list[FunctionType]:
+    """The functions among the main program's globals, with methods and decorated functions."""
+    found = [each for each in values if issubclass(type(each), DEFINITIONS)]
+    classes = [each for each in found if isinstance(each, type) and each.__module__ in MAIN_NAMES]
+    found += [method for each in classes for method in vars(each).values()]
+    found += [vars(each).get("__wrapped__") for each in found if issubclass(type(each), DEFINITIONS)]
+    return [each for each in found if type(each) is FunctionType]
+
+
+def has_own_module(function: FunctionType) -> bool:
+    """Whether a function's globals are those of a module. A profiler runs a script with others."""
+    space = function.__globals__
+    return space is main_globals() or getattr(sys.modules.get(space.get("__name__", "")), "__dict__", None) is space
 
 
 class Inheritance:
@@ -96,11 +130,8 @@ class Inheritance:
     @cached_property
     def _mentioned(self) -> set[str]:
         """The names in the code that workers have. Most programs have no late global among them, and need no walk."""
-        values = [value for known in self._values.values() if issubclass(type(value := known()), DEFINITIONS)]
-        values = [each for each in values if getattr(each, "__dict__", {}).get("__module__", "__main__") == "__main__"]
-        values += [method for each in values if isinstance(each, type) for method in vars(each).values()]
-        values += [vars(each).get("__wrapped__") for each in values if issubclass(type(each), DEFINITIONS)]
-        codes = [each.__code__ for each in values if type(each) is FunctionType and each.__globals__ is main_globals()]
+        functions = _functions_among(known() for known in self._values.values())
+        codes = [each.__code__ for each in functions if each.__globals__ is main_globals()]
         return {name for code in codes for inner in codes_of(code) for name in inner.co_names}
 
 

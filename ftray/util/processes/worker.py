@@ -18,6 +18,7 @@ from contextlib import suppress
 from itertools import islice, starmap
 from multiprocessing.util import Finalize
 from time import perf_counter
+from types import FunctionType
 from typing import Any
 
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
@@ -26,7 +27,7 @@ from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
 from ftray.util.processes import channel, pickling
 from ftray.util.processes.channel import IS_READY, IS_WANTED, LOGGED, STARTED, File, Receiver, Slot
-from ftray.util.processes.inheritance import Inheritance, main_globals
+from ftray.util.processes.inheritance import Inheritance, has_own_module, main_globals
 from ftray.util.processes.pickling import Packed, Packer, Wire, unpack
 
 DONE, OUTCOME, REQUEST, INITIALIZER_FAILED = range(4)
@@ -58,9 +59,16 @@ class Initializer:
     def __init__(self, function: Callable[..., object], args: tuple[Any, ...], packer: Packer) -> None:
         self._call = function, args
         self._packer = packer
+        self._copy = b""
+        if type(function) is FunctionType and (function.__closure__ or not has_own_module(function)):
+            # Calls will bring its local classes by value. Pickling gives those the ids by which a worker finds its own.
+            with suppress(Exception):
+                pickled = packer.pack(function, uses_files=False).data
+                self._copy = b"" if has_own_module(function) else pickled
 
     def __call__(self) -> None:
-        self._call[0](*self._call[1])
+        function, args = self._call
+        (pickle.loads(self._copy) if self._copy else function)(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
         packed = self._packer.pack(self._call, uses_files=False)

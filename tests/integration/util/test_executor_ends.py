@@ -19,7 +19,7 @@ from ftray.exceptions import WorkerCrashedError
 from ftray.util import FtrayExecutor
 
 SESSION = {"num_cpus": 4}
-pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.heavy]
+pytestmark = [pytest.mark.usefixtures("workers"), pytest.mark.heavy]
 
 
 def touch_and_wait(here: Path, there: Path) -> str:
@@ -128,7 +128,7 @@ def test_an_import_is_not_cut_short(tmp_path: Path) -> None:
             sys.path.insert(0, str(tmp_path))
         return int(importlib.import_module("slow_module").VALUE)
 
-    with FtrayExecutor(1) as executor:
+    with FtrayExecutor(1, num_cpus=1) as executor:
         pid = executor.submit(os.getpid).result()
         future = executor.submit(use)
         wait_for_file(tmp_path / "begun")
@@ -155,7 +155,7 @@ def test_a_session_that_ends_breaks_its_executors_and_a_forked_child_waits_for_n
     from ftray.util import FtrayExecutor
 
     ftray.init(num_cpus=1)
-    executor = FtrayExecutor()
+    executor = FtrayExecutor(num_cpus=1)
     running, queued = executor.submit(time.sleep, 60), executor.submit(abs, 1)
     warnings.filterwarnings("ignore", "This process .* is multi-threaded")
     pid = os.fork()
@@ -174,7 +174,7 @@ def test_a_session_that_ends_breaks_its_executors_and_a_forked_child_waits_for_n
             return "session has ended" in str(error)
 
     assert is_refused()
-    with FtrayExecutor(1) as other:  # starts a new session, which is none of the old one's
+    with FtrayExecutor(1, num_cpus=1) as other:  # starts a new session, which is none of the old one's
         assert other.submit(abs, -1).result() == 1
         assert is_refused()
     executor.shutdown()

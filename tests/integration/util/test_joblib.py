@@ -23,7 +23,7 @@ from ftray.util.joblib import register_ftray, register_ray  # noqa: E402
 from ftray.util.joblib.backend import FtrayBackend  # noqa: E402
 
 SESSION = {"num_cpus": 3, "resources": {"widget": 1}, "_system_config": {"infeasible_timeout_ms": 100}}
-pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("workers")]
 
 
 @pytest.fixture(autouse=True)
@@ -169,7 +169,7 @@ def test_nested_calls_use_threads() -> None:
             assert pids == {pid}
 
 
-def test_large_arrays_are_stored_once() -> None:
+def test_large_arrays_are_stored_once(workers) -> None:
     from ftray.api.context import ask_raylet
 
     array = np.arange(400_000, dtype=np.float64)
@@ -187,8 +187,8 @@ def test_large_arrays_are_stored_once() -> None:
 
     with parallel_config(backend="ftray", n_jobs=2):
         found = Parallel(batch_size=1, pre_dispatch=4)(calls())
-    assert found == [(2.0 * i, False, 80) for i in range(40)]
-    assert objects == [1]
+    assert found == [(2.0 * i, True, 80) for i in range(40)]
+    assert objects == [workers == "cluster"]
 
 
 def test_arrays_that_come_and_go_are_let_go() -> None:

@@ -13,7 +13,7 @@ from ftray.util import FtrayExecutor
 from ftray.util.multiprocessing import Pool
 
 SESSION = {"num_cpus": 2}
-pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.heavy]
+pytestmark = [pytest.mark.usefixtures("workers"), pytest.mark.heavy]
 
 SCRIPT = """
 import functools

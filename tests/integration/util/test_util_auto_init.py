@@ -56,9 +56,9 @@ for first in (
 
 
 @pytest.mark.slow
-def test_each_begins_a_session() -> None:
+def test_each_begins_a_session_unless_it_has_process_workers() -> None:
     with run_driver(EACH_FIRST, timeout_s=50) as driver:
-        assert driver.out.splitlines() == ["7 True"] * 8
+        assert driver.out.splitlines() == ["7 True", *["7 False"] * 3, *["7 True"] * 4]
 
 
 def test_a_pool_joins_the_session_that_the_environment_names(session: Any) -> None:

@@ -20,7 +20,7 @@ from ftray.util.multiprocessing import Pool
 from ftray.util.multiprocessing.pool import BrokenPoolError, PoolTerminatedError
 
 SESSION = {"num_cpus": 2, "_system_config": {"infeasible_timeout_ms": 200}}
-pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.heavy]
+pytestmark = [pytest.mark.usefixtures("workers"), pytest.mark.heavy]
 
 COUNT = {"calls": 0}
 
@@ -57,7 +57,8 @@ def turn(x: int, directory: str) -> int:
 
 
 def pids(pool: Pool) -> set[int]:
-    return {worker.pid for worker in list(pool._engine.workers.values()) if worker.pid}
+    workers = list(pool._engine.workers.values()) if hasattr(pool._engine, "workers") else pool._pool
+    return {worker.pid for worker in workers if worker.pid}
 
 
 def test_tasks_run_at_once_in_processes_of_their_own(tmp_path: Path) -> None:

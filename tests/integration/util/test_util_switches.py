@@ -22,7 +22,10 @@ def is_on(request):
 
 def test_sending_calls_ahead(is_on):
     numbers = range(-200, 0)
-    with FtrayExecutor(2) as executor, Pool(2) as pool:
+    with Pool(2) as pool:
+        assert list(pool.imap(abs, numbers)) == list(map(abs, numbers))
+        assert pool._engine.backlog._bundles == is_on
+    with FtrayExecutor(2, num_cpus=1) as executor, Pool(2, ray_remote_args={"num_cpus": 0}) as pool:
         assert list(executor.map(abs, numbers)) == pool.map(abs, numbers, 1) == list(map(abs, numbers))
         assert executor._ftray_engine.one_by_one != is_on
         assert (pool._engine.scheduler.depth_max > 1) == is_on
@@ -48,14 +51,17 @@ def test_reading_several_results_at_once(is_on):
 
 def test_sharing_of_joblibs_arrays(is_on, monkeypatch):
     joblib = pytest.importorskip("joblib")
-    from ftray.util.joblib import backend, register_ftray
+    from ftray.util.joblib import register_ftray
 
     register_ftray()
     shared = []
-    monkeypatch.setattr(backend, "put", lambda array: shared.append(array) or ftray.put(array))
+    put = ftray.put
+    monkeypatch.setattr("ftray.api.objects.put", lambda array: shared.append(array) or put(array))
     array = np.ones(200_000)
-    parallel = joblib.Parallel(2, backend="ftray", **({} if is_on else {"max_nbytes": None, "batch_size": 1}))
-    assert parallel(joblib.delayed(np.sum)(array) for _ in range(4)) == [200_000] * 4
+    for remote_args in ({}, {"num_cpus": 1}):
+        switches = {} if is_on else {"max_nbytes": None, "batch_size": 1}
+        with joblib.parallel_config(backend="ftray", remote_args=remote_args):
+            assert joblib.Parallel(2, **switches)(joblib.delayed(np.sum)(array) for _ in range(4)) == [200_000] * 4
     assert len(shared) == is_on
 
 
