@@ -56,7 +56,8 @@ class FtrayExecutor(BaseExecutor):
         max_retries: int | None = None,
         **options: Any,
     ) -> None:
-        """`max_workers` limits concurrent calls; the default is as many as fit on the CPUs.
+        """`max_workers` limits concurrent calls; the default is as many as fit on the CPUs. On one machine,
+        `mp_context` starts the workers.
 
         `initializer(*initargs)` runs once in each worker. If it raises, the executor breaks. A worker is replaced after
         `max_tasks_per_child` calls. `max_retries` limits the retries after a worker's death (default: 3); with 0 a call

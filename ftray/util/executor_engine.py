@@ -491,7 +491,7 @@ def own_error(error: BaseException) -> BaseException:
     """Returns the future's error: the call's original exception, or CallCrashedError if its worker died."""
     BaseException.with_traceback(error, None)
     if isinstance(error, TaskError):
-        return as_raised(error)
+        return error.cause if isinstance(error.cause, SystemExit) else as_raised(error)
     if isinstance(error, WorkerCrashedError):
         return CallCrashedError(error.death if error.death is not None else error.reason)
     return error

@@ -120,7 +120,5 @@ def _error_of(value: Failure | DeathCause | BaseException, name: str) -> BaseExc
     if type(error) is TypeError and (not isinstance(value, Failure) or value.of_result is not None):
         error = SerializationError(f"an argument or the result of {name} cannot be pickled: {error}")
     if isinstance(value, Failure):
-        remote = TaskError(name, value.traceback, None, value.pid)
-        remote.__cause__ = error.__cause__
-        BaseException.__setattr__(error, "__cause__", remote)
+        BaseException.__setattr__(error, "__cause__", TaskError(name, value.traceback, None, value.pid))
     return error

@@ -92,6 +92,7 @@ class Pool:
             )
         address = ftray_address or ray_address
         setup = None if initializer is None else (initializer, tuple(initargs or ()))
+        self._has_had_work = False
         self._engine: Engine
         if not (address or ray_remote_args) and (start := choose_start(context)) is not None:
             self._processes = processes or cpu_count()
@@ -251,8 +252,9 @@ class Pool:
         engine = self._engine
         engine.check_session()
         broken = engine.scheduler.broken
-        if broken is not None:
+        if broken is not None and self._has_had_work:  # The first result raises the cause itself.
             raise BrokenPoolError(f"no worker of the pool can start: {broken}") from broken
+        self._has_had_work = True
         return engine
 
     def close(self) -> None:
@@ -277,7 +279,8 @@ class Pool:
             engine.thread.join()
 
     def __enter__(self) -> Pool:
-        self._check_running()
+        if self._state != RUN:
+            raise ValueError("Pool not running")
         return self
 
     def __exit__(self, *exc_info: object) -> None:

@@ -8,6 +8,7 @@ rebound since. They never replace a value that the worker's own code has assigne
 from __future__ import annotations
 
 import pickle
+import sys
 from collections.abc import Mapping
 from functools import reduce
 from importlib import import_module
@@ -18,9 +19,7 @@ from cloudpickle import cloudpickle
 
 from ftray.base.serialization import by_value
 from ftray.base.serialization.pickler import Pickler
-from ftray.base.serialization.reached_code import Reach, SentCode
-from ftray.util.processes import pickling
-from ftray.util.processes.inheritance import DEFINITIONS, MAIN_NAMES, Inheritance, has_own_module, main_globals
+from ftray.util.processes.inheritance import DEFINITIONS, MAIN_NAMES, Inheritance, has_own_module, main_globals, own
 
 
 class ValuePickler(Pickler):
@@ -54,12 +53,6 @@ class ValuePickler(Pickler):
         return make, (code, _GlobalsOf(module), *arguments), (state, variables), None, None, _set_function_state
 
 
-def globals_reached(definition: Any) -> set[str]:
-    """Returns the names of the globals that a function or class of the main program uses, directly or not."""
-    functions = Reach(SentCode(definition), [definition]).functions
-    return {name for each in functions for name in cloudpickle._extract_code_globals(each.__code__)}
-
-
 def _is_picklable(value: object) -> bool:
     """Whether a late global can be sent. One that cannot is left out, since the initializer may provide it."""
     try:
@@ -85,7 +78,7 @@ class _GlobalsOf:
 
 
 def _globals_of(module: str) -> dict[str, Any]:
-    if pickling.own.inheritance is not None:
+    if own.inheritance is not None:
         by_value.share_globals()  # A class that arrives again then keeps what the worker has assigned to it.
     return main_globals() if module == "__main__" else vars(import_module(module))
 
@@ -104,13 +97,13 @@ def _add_globals(definition: object, variables: dict[str, Any]) -> None:
 def _set_function_state(function: FunctionType, state: tuple[Any, dict[str, Any]]) -> None:
     by_value.set_function_state(function, state[0])
     space = main_globals()
-    given = pickling.own.inheritance
+    given = own.inheritance
     for name, value in state[1].items():
         if name not in space or issubclass(type(value), DEFINITIONS) or (given and given.has(name, space[name])):
             _assign(name, value)
 
 
 def _assign(name: str, value: object) -> None:
-    main_globals()[name] = value
-    if pickling.own.inheritance is not None:
-        pickling.own.inheritance.note(name, value)
+    main_globals()[name] = vars(sys.modules["__main__"])[name] = value
+    if own.inheritance is not None:
+        own.inheritance.note(name, value)

@@ -121,9 +121,7 @@ class Inheritance:
         if (found := self._late.get(definition)) is None:
             late = () if self.is_worker else self._mentioned.intersection(main_globals()) - (self.names or set())
             if late:
-                from ftray.util.processes.by_value import globals_reached
-
-                late &= globals_reached(definition)
+                late &= _globals_reached(definition)
             found = self._late[definition] = tuple(late)
         return found
 
@@ -133,6 +131,24 @@ class Inheritance:
         functions = _functions_among(known() for known in self._values.values())
         codes = [each.__code__ for each in functions if each.__globals__ is main_globals()]
         return {name for code in codes for inner in codes_of(code) for name in inner.co_names}
+
+
+def _globals_reached(definition: Any) -> set[str]:
+    """Returns the names of the globals that a function or class of the main program uses, directly or not."""
+    from cloudpickle import cloudpickle
+
+    from ftray.base.serialization.reached_code import Reach, SentCode
+
+    functions = Reach(SentCode(definition), [definition]).functions
+    return {name for each in functions for name in cloudpickle._extract_code_globals(each.__code__)}
+
+
+class _Own:
+    inheritance: Inheritance | None = None
+    """Set only in a process worker: the globals that it has got from the program."""
+
+
+own = _Own()
 
 
 class Start:

@@ -40,14 +40,6 @@ Wire = tuple[bytes, list[tuple[int, int, int]], bool]
 pickle stands for the last buffer."""
 
 
-class _Own:
-    inheritance: Inheritance | None = None
-    """Set only in a process worker: the globals that it has got from the program."""
-
-
-own = _Own()
-
-
 class Packed:
     """A pickled value. It holds the references in the value, and the files with its buffers."""
 
@@ -138,7 +130,7 @@ class Packer:
         self.inheritance = inheritance
         self.shared: SharedArrays | None = None
         self.reducers: Mapping[type, Callable[[Any], Any]] = {}
-        """They take precedence over all others."""
+        """Reducers that take precedence over all others."""
 
     def pack(self, value: Any, uses_files: bool = True) -> Packed:
         """Pickles a value as it is now. Raises the pickler's errors."""

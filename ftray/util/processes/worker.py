@@ -25,9 +25,9 @@ from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.owner.shell.runtime.context import current_task, pool_worker, task_context
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
-from ftray.util.processes import channel, pickling
+from ftray.util.processes import channel
 from ftray.util.processes.channel import IS_READY, IS_WANTED, LOGGED, STARTED, File, Receiver, Slot
-from ftray.util.processes.inheritance import Inheritance, has_own_module, main_globals
+from ftray.util.processes.inheritance import Inheritance, has_own_module, main_globals, own
 from ftray.util.processes.pickling import Packed, Packer, Wire, unpack
 
 DONE, OUTCOME, REQUEST, INITIALIZER_FAILED = range(4)
@@ -111,7 +111,7 @@ class _Worker:
         self._number = self._position = 0
         self._is_calling = self._has_joined = False
         names = role.names and role.names.intersection(main_globals())
-        pickling.own.inheritance = inheritance = Inheritance(names, has_data=True, is_worker=True)
+        own.inheritance = inheritance = Inheritance(names, has_data=True, is_worker=True)
         self._packer = Packer(inheritance)
         self._context = task_context(os.urandom(16), 0, "of a pool")
         current_task.set(self._context)
@@ -134,13 +134,13 @@ class _Worker:
 
     def ask(self, *request: object) -> Any:
         """Returns the program's answer to a request about the running batch, or raises its error. For any thread."""
-        own, other = channel.socket_pair()
-        with own:
+        sock, other = channel.socket_pair()
+        with sock:
             files = [other]
             packed = self._packer.pack(request)
             channel.send(self._socket, self._number, (REQUEST, self._position, packed.wire(files)), files)
             del files, other
-            if (message := Receiver(own).receive()) is None:
+            if (message := Receiver(sock).receive()) is None:
                 raise ConnectionError("the program of this worker has ended its pool")
         ok, answer = unpack(*message[1:])
         if ok:

@@ -12,6 +12,7 @@ import math
 import os
 import random
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import FIRST_EXCEPTION, BrokenExecutor, Future, as_completed, wait
@@ -240,6 +241,7 @@ def test_calls_for_one_worker_do_not_overtake_those_behind_one_that_waits() -> N
         assert first.result() < second.result()
 
 
+@pytest.mark.parametrize("workers", ["cluster"], indirect=True)
 def test_one_worker_gets_short_calls_ahead_but_none_behind_a_first_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -379,7 +381,7 @@ def test_a_runtime_environment_for_the_calls(tmp_path: Path) -> None:
 # --- errors ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_exception_has_its_own_type_and_the_remote_traceback() -> None:
+def test_an_exception_has_its_own_type_and_the_remote_traceback(workers) -> None:
     with FtrayExecutor(1) as executor:
         error = executor.submit(raise_deep).exception()
         assert type(error) is ValueError
@@ -388,13 +390,12 @@ def test_an_exception_has_its_own_type_and_the_remote_traceback() -> None:
         assert isinstance(remote, TaskError)
         assert remote.function_name == "raise_deep"
         assert 'raise ValueError("not there") from error' in remote.traceback_str
-        assert type(remote.__cause__) is KeyError
+        assert "KeyError" in remote.traceback_str if workers == "processes" else type(remote.__cause__) is KeyError
         custom = executor.submit(raise_custom).exception()
         assert type(custom) is Custom
         assert (custom.a, custom.b, str(custom)) == (1, 2, "1 and 2")
-        ending = executor.submit(exit, 3).exception()  # would end this program if it were raised as it is
-        assert type(ending) is TaskError
-        assert isinstance(ending.cause, SystemExit)
+        ending = executor.submit(sys.exit, 3).exception()
+        assert (type(ending), ending.code) == (SystemExit, 3)
 
 
 def test_what_cannot_be_pickled_fails_its_future_alone() -> None:

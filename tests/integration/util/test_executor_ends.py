@@ -19,7 +19,7 @@ from ftray.exceptions import WorkerCrashedError
 from ftray.util import FtrayExecutor
 
 SESSION = {"num_cpus": 4}
-pytestmark = [pytest.mark.usefixtures("workers"), pytest.mark.heavy]
+pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.heavy]
 
 
 def touch_and_wait(here: Path, there: Path) -> str:
@@ -29,6 +29,7 @@ def touch_and_wait(here: Path, there: Path) -> str:
     return here.name
 
 
+@pytest.mark.usefixtures("workers")
 def test_nothing_is_taken_after_shutdown() -> None:
     executor = FtrayExecutor(2)
     future = executor.submit(abs, -1)
@@ -44,6 +45,7 @@ def test_nothing_is_taken_after_shutdown() -> None:
         executor.submit(abs, 1)
 
 
+@pytest.mark.usefixtures("workers")
 def test_shutdown_waits_or_cancels(tmp_path: Path) -> None:
     executor = FtrayExecutor(1)
     running = executor.submit(touch_and_wait, tmp_path / "running", tmp_path / "go")
@@ -65,6 +67,7 @@ def test_shutdown_waits_or_cancels(tmp_path: Path) -> None:
     assert [each.result() for each in futures] == list(range(100))
 
 
+@pytest.mark.usefixtures("workers")
 def test_a_dropped_executor_does_what_was_submitted() -> None:
     executor = FtrayExecutor(2)
     futures = [executor.submit(abs, -i) for i in range(50)]
@@ -76,6 +79,7 @@ def test_a_dropped_executor_does_what_was_submitted() -> None:
     assert not thread.is_alive()
 
 
+@pytest.mark.usefixtures("cluster_workers")
 def test_scheduling_classes_are_used_again() -> None:
     from ftray.features.core import get_core
 
@@ -91,6 +95,7 @@ def test_scheduling_classes_are_used_again() -> None:
 
 
 @pytest.mark.skipif(not hasattr(ftray, "cancel"), reason="needs ftray.cancel")
+@pytest.mark.usefixtures("workers")
 def test_workers_can_be_told_to_stop(tmp_path: Path) -> None:
     for stop in ("terminate_workers", "kill_workers"):
         executor = FtrayExecutor(1)
@@ -223,6 +228,7 @@ def test_a_program_ends_when_all_is_done() -> None:
     driver.close()
 
 
+@pytest.mark.usefixtures("workers")
 def test_an_interrupted_wait_leaves_the_executor_whole(tmp_path: Path) -> None:
     def interrupt() -> None:
         wait_for_file(tmp_path / "runs")
@@ -241,6 +247,7 @@ def test_an_interrupted_wait_leaves_the_executor_whole(tmp_path: Path) -> None:
         assert future.result() == "runs"
 
 
+@pytest.mark.usefixtures("workers")
 def test_threads_end_with_their_executors() -> None:
     before = threading.active_count()
     for _ in range(5):
