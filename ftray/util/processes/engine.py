@@ -24,8 +24,8 @@ from typing import Any
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
-from ftray.exceptions import DeathCause
-from ftray.util.batches import CALL, Batch, Function, is_plain_function
+from ftray.exceptions import DeathCause, SerializationError
+from ftray.util.batches import CALL, Batch, Function, is_plain_function, name_of
 from ftray.util.processes import channel
 from ftray.util.processes.backlog import Backlog, Parcel
 from ftray.util.processes.channel import IS_READY, IS_WANTED, NO_WAIT, PARCEL, STARTED, File, Receiver, entries_of
@@ -105,7 +105,10 @@ class ProcessEngine(ABC):
         """Pickles a function. A plain one is pickled once, and workers keep it."""
         is_plain = is_plain_function(function)
         if not is_plain or (known := self._functions.get(function)) is None:
-            packed = self.packer.pack(function, uses_files=not self.backlog.pending)
+            try:
+                packed = self.packer.pack(function, uses_files=not self.backlog.pending)
+            except TypeError as error:
+                raise SerializationError(f"the function {name_of(function)} cannot be pickled: {error}") from error
             known = Function((next(self._function_keys) if is_plain else 0, packed), is_plain)
             if is_plain:
                 self._functions[function] = known
