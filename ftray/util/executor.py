@@ -121,6 +121,12 @@ class FtrayExecutor(BaseExecutor):
             engine.stop_thread()  # Submitted calls still finish.
 
     @property
+    def _processes(self) -> dict[int, Any]:
+        """The process workers by their ids, for programs that end those of the standard executor."""
+        engine = self._ftray_engine
+        return {each.pid: each for each in engine.processes()} if isinstance(engine, ExecutorProcesses) else {}
+
+    @property
     def _broken(self) -> str:
         return "" if self._ftray_engine is None else self._ftray_engine.broken
 

@@ -72,6 +72,9 @@ class ExecutorProcesses(ProcessEngine):
             self.pack_early(batches[0])
         with self.lock:
             self.check_open()
+            idle = self.backlog.size - len(self.backlog.pending) - len(self.backlog.sent)
+            for batch in batches[: max(idle, 0)]:  # Whether it can be cancelled must not depend on a race.
+                start(batch.job.future)
             self.submit(batches)
 
     def close(self, cancel_futures: bool = False) -> None:

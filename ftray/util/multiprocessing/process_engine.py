@@ -76,9 +76,6 @@ class PoolProcesses(ProcessEngine):
     def check_session(self) -> None:
         """Process workers need none."""
 
-    def processes(self) -> list[Any]:
-        return [member.process for member in list(self.crew.members.values())]
-
     def submit_job(self, job: AsyncResult, batches: list[Batch], may_split: bool = False) -> None:
         """`may_split` allows smaller batches. A function with a state keeps its batches, which each get a copy."""
         if may_split and self._splits and batches[0].function.keep:

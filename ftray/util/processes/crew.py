@@ -12,6 +12,7 @@ import signal
 import socket
 import time
 import weakref
+from collections.abc import Container
 from typing import Any
 
 from ftray.util.processes import channel, worker
@@ -90,12 +91,14 @@ class Crew:
         self._free.append(member.slot)
         return member
 
-    def end(self, terminates: bool) -> None:
-        """Returns when all workers have exited. Unless it `terminates` them, they must be idle."""
+    def end(self, terminates: bool, unanswered: Container[int] = ()) -> None:
+        """Returns when all workers have exited. Unless it `terminates` them, no parcel may be `unanswered`."""
         self.socket.shutdown(socket.SHUT_RDWR)
         members = list(self.members.values())
         if terminates:
-            leaving = [each for each in members if each.has_joined and not each.slot.words[channel.STARTED]]
+            leaving = [
+                each for each in members if each.has_joined and each.slot.words[channel.PARCEL] not in unanswered
+            ]
             _join(leaving, LEAVE_S)
             for member in members:
                 member.process.terminate()

@@ -131,7 +131,7 @@ class ProcessEngine(ABC):
         if len(self.backlog.pending) < self.backlog.size:
             try:
                 self.pack(batch)
-            except Exception as error:  # The engine's thread fails the batch.
+            except (Exception, SystemExit) as error:  # The engine's thread fails the batch.
                 if raised_by_handler(error):
                     raise
 
@@ -141,6 +141,9 @@ class ProcessEngine(ABC):
         finally:
             if self._wants_wakeup:
                 self.wake()
+
+    def processes(self) -> list[Any]:
+        return [member.process for member in list(self.crew.members.values())]
 
     def wake(self) -> None:
         os.eventfd_write(self._wakeup.fd, 1)
@@ -182,7 +185,7 @@ class ProcessEngine(ABC):
             backlog.broken = error
         self._wants_wakeup = False
         try:
-            self.crew.end(terminates=backlog.broken is not None)
+            self.crew.end(backlog.broken is not None, backlog.sent)
         finally:
             self._on_ended()
             self._functions.clear()
@@ -197,7 +200,7 @@ class ProcessEngine(ABC):
             elif fd in self.crew.members:
                 self._on_exit(fd)
             elif events & select.POLLIN:
-                self._receive(self.backlog.size)
+                self._receive(self.backlog.size, dispatches=True)
         if self._look_s != inf and monotonic() >= self._look_s:
             self._look_at_bundles()
 
@@ -237,7 +240,7 @@ class ProcessEngine(ABC):
             if packed.is_small:
                 return len(packed.data)
             packed.wire([])
-        except Exception as error:
+        except BaseException as error:
             self._deliver(batch, False, error)
             return None
         return inf
@@ -257,7 +260,7 @@ class ProcessEngine(ABC):
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
-    def _receive(self, at_most: float = inf) -> None:
+    def _receive(self, at_most: float = inf, dispatches: bool = False) -> None:
         backlog = self.backlog
         while at_most > 0 and (message := self._receiver.receive(NO_WAIT)) is not None:
             at_most -= 1
@@ -273,7 +276,7 @@ class ProcessEngine(ABC):
                 last = wire and parcel.batches.pop(position)
                 if kind == DONE:
                     backlog.on_done(parcel, took_s * 1e6)
-                    if backlog.pending:  # The worker gets more work before its results are unpickled.
+                    if dispatches and backlog.pending:  # The worker gets more work before its results are unpickled.
                         self._dispatch()
                 for batch, data in logged:
                     self._deliver(batch, *_outcome(pickle.loads, data))
@@ -371,6 +374,6 @@ def _take_logged(parcel: Parcel, log: bytes) -> list[tuple[Batch, bytes]]:
 def _outcome(load: Callable[..., Any], *pickled: Any) -> tuple[bool, Any]:
     try:
         outcome: tuple[bool, Any] = load(*pickled)
-    except Exception as error:
+    except BaseException as error:
         return False, error
     return outcome

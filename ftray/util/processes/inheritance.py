@@ -46,7 +46,8 @@ def _core() -> Any:
 def cpu_count(default: Callable[[], int] | None = None) -> int:
     """The default number of process workers: the CPUs of the program's session, or else the original's number."""
     if _core() is None:
-        return (default or getattr(os, "process_cpu_count", os.cpu_count))() or 1
+        standard: Callable[[], int | None] = getattr(os, "process_cpu_count", os.cpu_count)
+        return (default or standard)() or 1
     from ftray.api.context import cluster_resources
 
     return max(1, int(cluster_resources().get("CPU", 1)))

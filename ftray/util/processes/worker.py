@@ -243,7 +243,7 @@ class _Worker:
             return Packed(pickle.dumps((ok, value), PROTOCOL))
         try:
             return self._packer.pack((ok, value))
-        except Exception as error:
+        except BaseException as error:
             import reprlib
 
             return self._packer.pack((False, Failure(error, reprlib.repr(value if ok else value.error))))
