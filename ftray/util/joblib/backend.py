@@ -18,15 +18,17 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import BrokenExecutor, Future
 from contextlib import contextmanager
 from copy import copy
+from pickle import PicklingError
 from typing import TYPE_CHECKING, Any
 
 import joblib
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ftray.base.serialization.pickler import is_ndarray
+from ftray.exceptions import TaskCancelledError, TaskError
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.joblib.functions import LastFunction, argument_types
 from ftray.util.joblib.workers import LoopExecutor, executor_for
@@ -241,7 +243,13 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return self._shared.pack(batch) if self._shares_arrays and not self._has_processes else (batch, [])
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
-        """Returns a batch's results or raises its exception."""
+        """Returns a batch's results or raises its exception. As with loky, any error of pickling is a PicklingError."""
+        error = out.exception()
+        is_local = error is not None and not isinstance(error.__cause__, TaskError)
+        if self._has_processes and is_local and not isinstance(error, BrokenExecutor | TaskCancelledError):
+            raise PicklingError(
+                f"a call cannot be sent to a worker, or its result cannot be read: {error!r}"
+            ) from error
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
@@ -255,8 +263,8 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     def terminate(self) -> None:
         """Cleans up after a `Parallel` call, or after the block that reuses the backend."""
         executor, self._executor = self._executor, None
-        if executor is not None and not self._has_processes:  # The next call reuses process workers.
-            executor.shutdown(wait=False, cancel_futures=True)
+        if executor is not None:
+            executor.release()
         self._shared = _Shared()
         self.reset_batch_stats()
 

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
+from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from joblib import _memmapping_reducer as memmapping
@@ -25,6 +26,8 @@ class LoopExecutor(FtrayExecutor):
     """`variables` are added to the environment of process workers."""
 
     _inherits_modules = False
+    kind: object = None
+    """What decides the state of a new worker."""
 
     def __init__(self, jobs: int, setup: Mapping[str, Any], variables: Mapping[str, str], **options: Any) -> None:
         self._variables = variables
@@ -47,8 +50,12 @@ class LoopExecutor(FtrayExecutor):
         if isinstance(self._ftray_engine, ExecutorProcesses):
             self._ftray_engine.packer.shared = None
 
-    def is_usable(self) -> bool:
-        return not self._is_shut_down and not self._broken
+    def release(self) -> None:
+        """Keeps process workers for the next loop, and else ends the executor."""
+        if isinstance(self._ftray_engine, ExecutorProcesses) and not self._broken:
+            _idle.append(self)
+        else:
+            self.shutdown(wait=False, cancel_futures=True)
 
 
 def _reduce_mapped(array: Any) -> Any:
@@ -59,20 +66,20 @@ def _reduce_mapped(array: Any) -> Any:
     return memmapping._reduce_memmap_backed(array, mapped)  # noqa: SLF001
 
 
-_lock = threading.Lock()
-_latest: list[tuple[object, LoopExecutor]] = []
+_idle: deque[LoopExecutor] = deque(maxlen=1)
+"""The executor of the latest loop, if it has process workers. Loops share none, since a failure ends its workers."""
 
 
 def executor_for(
     jobs: int, setup: Mapping[str, Any], variables: Mapping[str, str], options: Mapping[str, Any]
 ) -> LoopExecutor:
-    """Returns the previous executor if new process workers would be like its own, and else a new one."""
-    if options or not is_work_local():
-        return LoopExecutor(jobs, setup, variables, **options)
+    """Returns the idle executor if new process workers would be like its own, and else a new one."""
     # The executor holds the initializer's arguments, so no other object has their ids.
     ids = id(setup.get("initializer")), *map(id, setup.get("initargs", ()))
     kind = jobs, ids, dict(os.environ), variables, list(sys.path), current_directory(), os.getpid()
-    with _lock:
-        if not _latest or _latest[0][0] != kind or not _latest[0][1].is_usable():
-            _latest[:] = [(kind, LoopExecutor(jobs, setup, variables))]
-        return _latest[0][1]
+    with suppress(IndexError):
+        if not options and is_work_local() and (idle := _idle.pop()).kind == kind:
+            return idle
+    made = LoopExecutor(jobs, setup, variables, **options)
+    made.kind = kind
+    return made
