@@ -247,9 +247,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         error = out.exception()
         is_local = error is not None and not isinstance(error.__cause__, TaskError)
         if self._has_processes and is_local and not isinstance(error, BrokenExecutor | TaskCancelledError):
-            raise PicklingError(
-                f"a call cannot be sent to a worker, or its result cannot be read: {error!r}"
-            ) from error
+            raise PicklingError(f"a call cannot be pickled, or its result cannot be read: {error!r}") from error
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

@@ -36,6 +36,8 @@ from ftray.util.processes.worker import DONE, INITIALIZER_FAILED, REQUEST, Failu
 
 LOOK_MS = 20
 """The period of looking for a bundle that one slow batch holds up."""
+SPIN_S = 100e-6
+"""How long the thread polls while calls come one by one. Waking it would take a third of their round trip."""
 STARTS_FAILED_MAX = 3
 Setup = tuple[Callable[..., object], tuple[Any, ...]]
 """An initializer and its arguments."""
@@ -194,7 +196,11 @@ class ProcessEngine(ABC):
                 finalizer.cancel()
 
     def _wait(self) -> None:
-        for fd, events in self._poller.poll(None if self._look_s == inf else LOOK_MS):
+        until_s = monotonic() + SPIN_S if len(self.backlog.sent) <= 1 else 0.0
+        ready = []
+        while monotonic() < until_s and not (ready := self._poller.poll(0)):
+            os.sched_yield()
+        for fd, events in ready or self._poller.poll(None if self._look_s == inf else LOOK_MS):
             if fd == self._wakeup.fd:
                 os.eventfd_read(fd)
             elif fd in self.crew.members:
