@@ -10,7 +10,7 @@ import textwrap
 
 import pytest
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 IMPORTS = {
     "pool": ("from multiprocessing import Pool as Workers", "from ftray.util.multiprocessing import Pool as Workers"),

@@ -75,7 +75,12 @@ def _adopt(passed: Any) -> File:
 
 
 def memory_file() -> File:
-    return File(os.memfd_create("ftray-pool"))
+    try:
+        return File(os.memfd_create("ftray-pool"))
+    except (AttributeError, OSError):
+        from ftray.store.arena import memory_file  # It knows the other ways, and takes longer to import.
+
+        return File(memory_file("ftray-pool", 0))
 
 
 def socket_pair() -> tuple[socket.socket, File]:

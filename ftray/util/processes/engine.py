@@ -24,6 +24,7 @@ from typing import Any
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
+from ftray.base.wire.wakeup import Wakeup
 from ftray.exceptions import DeathCause, SerializationError
 from ftray.util.batches import CALL, Batch, Function, is_plain_function, name_of
 from ftray.util.processes import channel
@@ -65,12 +66,13 @@ class ProcessEngine(ABC):
         self._wants_wakeup = False
         self._unsent: tuple[Any, ...] | None = None
         self._look_s = inf
-        self._wakeup = File(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
+        self._wakeup = Wakeup()
+        weakref.finalize(self, self._wakeup.close).atexit = False
         self.crew = Crew(start, role, size)
         self._receiver = Receiver(self.crew.socket)
         self._poller = select.poll()
         self._poller.register(self.crew.socket, select.POLLIN)
-        self._poller.register(self._wakeup.fd, select.POLLIN)
+        self._poller.register(self._wakeup.fileno(), select.POLLIN)
         try:
             self._add_workers(size if self._starts_all else 1)  # Before the thread exists, which a fork would lose.
             self.thread = start_thread("ftray-pool", self._serve)
@@ -148,7 +150,7 @@ class ProcessEngine(ABC):
         return [member.process for member in list(self.crew.members.values())]
 
     def wake(self) -> None:
-        os.eventfd_write(self._wakeup.fd, 1)
+        self._wakeup.set()
 
     def close(self) -> None:
         """Lets the workers exit when all work is done."""
@@ -201,8 +203,8 @@ class ProcessEngine(ABC):
         while monotonic() < until_s and not (ready := self._poller.poll(0)):
             os.sched_yield()
         for fd, events in ready or self._poller.poll(None if self._look_s == inf else LOOK_MS):
-            if fd == self._wakeup.fd:
-                os.eventfd_read(fd)
+            if fd == self._wakeup.fileno():
+                self._wakeup.clear()
             elif fd in self.crew.members:
                 self._on_exit(fd)
             elif events & select.POLLIN:

@@ -19,7 +19,7 @@ from support.processes import is_running, wait_for_file, wait_for_none
 from ftray.exceptions import ActorDiedError
 from ftray.util.multiprocessing import Pool
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 METHODS = ["fork", "forkserver", "spawn"]
 
 
