@@ -40,6 +40,7 @@ PICKLED_AS = {
     "ftray.owner.shell.objects.refs": "ftray.worker.refs",
     "ftray.owner.shell.rpc.function_table": "ftray.worker.exports",
     "ftray.util.dask.callbacks": "ftray.util.dask.progress",
+    "ftray.util.executor_futures": "ftray.util.executor_engine",
     "ftray.worker.execution.gpus": "ftray.worker.gpus",
 }
 """The name in pickles, by the module that has the code."""

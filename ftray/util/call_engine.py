@@ -1,6 +1,6 @@
 """The engine under `Pool`, the executor and joblib: sends requests while workers have room, and handles the replies.
 
-Role: shell. A subclass says what its workers are: actors in `multiprocessing/engine.py`, tasks in `executor_engine.py`.
+Role: shell. A subclass says what its workers are: actors in `multiprocessing/engine.py`, tasks in `executor_tasks.py`.
 Each request passes through its four steps:
 
     _next_request ──► _send ──(the reply arrives)──► _settle ──(more is dispatched)──► _deliver

@@ -1,6 +1,6 @@
 """`FtrayExecutor`: the standard library's `concurrent.futures.Executor` on process workers or ftray tasks.
 
-Role: shell; the interface around `executor_processes.py` and `executor_engine.py`. Only the second imports the runtime.
+Role: shell; the interface around `executor_processes.py` and `executor_tasks.py`. Only the second imports the runtime.
 It behaves like `ProcessPoolExecutor`, with three differences: the workers may belong to a cluster; a worker's death
 retries its call rather than breaking the executor; functions need not be importable.
 
@@ -28,7 +28,7 @@ from ftray.util.executor_processes import ExecutorProcesses
 from ftray.util.processes.inheritance import Start, choose_start, cpu_count, is_work_local
 
 if TYPE_CHECKING:
-    from ftray.util.executor_engine import Engine
+    from ftray.util.executor_tasks import Engine
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -92,7 +92,7 @@ class FtrayExecutor(BaseExecutor):
             self._max_workers = max_workers or cpu_count()
 
     def _task_engine(self, max_workers: int | None, options: dict[str, Any]) -> Engine:
-        from ftray.util.executor_engine import task_engine
+        from ftray.util.executor_tasks import task_engine
 
         given = {"max_retries": self._max_retries, "max_calls": self._max_tasks_per_child}
         options |= {name: value for name, value in given.items() if value is not None}

@@ -14,6 +14,7 @@ from concurrent.futures.process import BrokenProcessPool
 from threading import _register_atexit  # type: ignore[attr-defined]
 from typing import Any
 
+from ftray.base.pickled_names import stable_name
 from ftray.exceptions import WorkerCrashedError
 
 log = logging.getLogger("concurrent.futures")
@@ -22,10 +23,12 @@ log = logging.getLogger("concurrent.futures")
 SHUT_DOWN = "cannot schedule new futures after shutdown"
 
 
+@stable_name
 class BrokenFtrayExecutor(BrokenProcessPool):
     """The executor accepts no more calls: its initializer failed or its session ended. Create a new executor."""
 
 
+@stable_name
 class CallCrashedError(WorkerCrashedError, BrokenProcessPool):
     """The worker died while running the call, and `max_retries` is exhausted. The executor remains usable.
 

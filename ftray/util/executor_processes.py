@@ -1,6 +1,6 @@
 """The process workers of an executor: makes a batch of each call, and completes its future.
 
-Role: shell. It has the methods of `executor_engine.Engine` that `executor.py` uses.
+Role: shell. It has the methods of `executor_tasks.Engine` that `executor.py` uses.
 """
 
 from __future__ import annotations

@@ -187,7 +187,7 @@ class Pool:
         if isinstance(items, range) and chunksize < RANGE_ITEMS_MIN:
             items = list(items)
         batches = [items[i : i + chunksize] for i in range(0, len(items), chunksize)]
-        result = AsyncResult(self, engine, len(batches), False, callback, error_callback)
+        result = AsyncResult(self, engine, len(batches), False, callback if batches else None, error_callback)
         if batches:
             self._submit(engine, result, kind, func, batches, may_split)
         return result

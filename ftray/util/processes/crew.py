@@ -13,10 +13,11 @@ import socket
 import time
 import weakref
 from collections.abc import Container
+from contextlib import suppress
 from typing import Any
 
 from ftray.util.processes import channel, worker
-from ftray.util.processes.channel import Slot
+from ftray.util.processes.channel import File, Slot
 from ftray.util.processes.inheritance import Start
 from ftray.util.processes.worker import Role
 
@@ -45,6 +46,11 @@ class Member:
     def __init__(self, process: Any, slot: Slot) -> None:
         self.process = process
         self.slot = slot
+        self._pidfd = None
+        """Shows the exit even if a child of the worker keeps the process's own sentinel open."""
+        with suppress(AttributeError, OSError):
+            self._pidfd = File(os.pidfd_open(process.pid))
+        self.key: int = process.sentinel if self._pidfd is None else self._pidfd.fd
         self.has_joined = False
         """Whether it is a driver of the program's session."""
         self.seen = 0
@@ -81,8 +87,9 @@ class Crew:
         finally:
             own._config["daemon"] = is_daemon
         _processes.add(process)
-        self.members[process.sentinel] = Member(process, self._free.pop())
-        return int(process.sentinel)
+        member = Member(process, self._free.pop())
+        self.members[member.key] = member
+        return member.key
 
     def remove(self, key: int) -> Member:
         """Reaps a worker that has exited. Its slot stays readable until the next `add`."""
@@ -105,7 +112,8 @@ class Crew:
             _join(members, TERMINATE_S)
             for member in members:
                 if member.process.exitcode is None:
-                    os.kill(member.process.pid, signal.SIGKILL)
+                    with suppress(ProcessLookupError):
+                        os.kill(member.process.pid, signal.SIGKILL)
         for member in members:
             member.process.join()
         self.members.clear()

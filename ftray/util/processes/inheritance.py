@@ -135,13 +135,16 @@ class Inheritance:
 
 
 def _globals_reached(definition: Any) -> set[str]:
-    """Returns the names of the globals that a function or class of the main program uses, directly or not."""
-    from cloudpickle import cloudpickle
+    """Returns the globals that a function or class of the main program reads, directly or not. One that it also assigns
+    is each process's own, like a connection or a random generator that is made on first use."""
+    import dis
 
     from ftray.base.serialization.reached_code import Reach, SentCode
 
-    functions = Reach(SentCode(definition), [definition]).functions
-    return {name for each in functions for name in cloudpickle._extract_code_globals(each.__code__)}
+    codes = [code for each in Reach(SentCode(definition), [definition]).functions for code in codes_of(each.__code__)]
+    steps = [step for code in codes for step in dis.get_instructions(code)]
+    read, assigned = ({x.argval for x in steps if x.opname == name} for name in ("LOAD_GLOBAL", "STORE_GLOBAL"))
+    return read - assigned
 
 
 class _Own:

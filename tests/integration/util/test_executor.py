@@ -246,7 +246,7 @@ def test_one_worker_gets_short_calls_ahead_but_none_behind_a_first_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The cost is fixed, whatever the load of the machine.
-    monkeypatch.setattr("ftray.util.executor_engine.Target.cost_us", lambda self, round_trip_us: 20)
+    monkeypatch.setattr("ftray.util.executor_tasks.Target.cost_us", lambda self, round_trip_us: 20)
 
     def step(folder: Path | None) -> None:
         if folder is not None:

@@ -231,3 +231,45 @@ def test_idle_workers_end_with_a_killed_program():
         program.kill()
     assert len(pids) == 2
     wait_for_none(lambda: [pid for pid in pids if is_running(pid)], what="workers")
+
+
+def test_a_global_that_a_function_makes_on_first_use_is_each_workers_own(tmp_path):
+    script = """
+    import multiprocessing, os
+    from ftray.util.multiprocessing import Pool
+
+    def maker(_):
+        global made_by
+        try:
+            return made_by
+        except NameError:
+            made_by = os.getpid()
+            return made_by
+
+    if __name__ == "__main__":
+        maker(0)
+        with Pool(1, context=multiprocessing.get_context("spawn")) as pool:
+            print(pool.map(maker, [0]) == [pool.apply(os.getpid)])
+    """
+    assert run(tmp_path, script) == ["True"]
+
+
+def leave_a_child_and_die(path):
+    if not os.fork():
+        wait_for_file(path)
+        os._exit(0)
+    os._exit(1)
+
+
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs os.pidfd_open")
+def test_a_death_is_noticed_while_the_workers_child_lives(tmp_path):
+    with Pool(1, max_retries=0) as pool, pytest.raises(ActorDiedError):
+        pool.apply_async(leave_a_child_and_die, (str(tmp_path / "go"),)).get(10)
+    (tmp_path / "go").touch()
+
+
+def test_a_map_of_nothing_calls_no_callback():
+    called = []
+    with Pool(1) as pool:
+        assert pool.map_async(abs, [], callback=called.append).get() == []
+    assert called == []
