@@ -26,6 +26,7 @@ from ftray.base.origins import file_of, is_users_module, namespace_of
 from ftray.base.serialization.codec import attempt, serialize
 from ftray.base.serialization.digests import comparable_form, digest_of
 from ftray.base.serialization.instructions import modules_imported_by
+from ftray.base.serialization.package_versions import is_distributed
 from ftray.base.serialization.reached_code import UNBOUND, Reach, UserCode, assign, functions_in
 from ftray.base.token_variables import child_environment
 from ftray.base.wire.user_signals import raised_by_handler
@@ -80,6 +81,7 @@ def _reached_globals(code: Any, takes_all: bool = False) -> frozenset[Place]:
         (module, name)
         for module in modules
         if module != "__main__" and file_of(sys.modules.get(module)) and is_users_module(module)
+        if not is_distributed(module)
         for name, value in list(namespace_of(sys.modules[module]).items())
         if (takes_all or name in reach.names) and name[:2] != "__" and not _is_definition(name, value)
     )

@@ -67,6 +67,11 @@ def with_imports(pickled: bytes, modules: list[str]) -> bytes:
     return pickled[: len(pickled) - len(trailer)] + _encoded(added | _decoded(trailer))
 
 
+def is_distributed(module: str) -> bool:
+    """Whether a module lies beside its distribution's metadata, as after `pip install --target`."""
+    return bool(_version_on_path(_package_of(module)))
+
+
 def other_versions(pickled: bytes) -> tuple[tuple[str, str, str], ...]:
     """Each package of which this process is known to have another version, with the writer's version and that one."""
     return _other_versions(trailer_of(pickled))

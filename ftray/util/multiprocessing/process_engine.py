@@ -69,7 +69,6 @@ class PoolProcesses(ProcessEngine):
         self._jobs: set[Any] = set()
         self._splits = batches_max is None and size > 1
         self._callbacks: queue.SimpleQueue[Callable[[], object] | None] | None = None
-        self._callback_thread: threading.Thread | None = None
         super().__init__(start, Role(False, batches_max), size, setup, max_retries)
         self.scheduler = self.backlog
 

@@ -40,10 +40,9 @@ PARCEL, STARTED, LOGGED, REVOKED, IS_WANTED, IS_READY = range(6)
 """The words of a slot. The worker writes its parcel's number, how many of its batches have started, the size of the
 log, and that its initializer has returned. The program writes the number of a parcel whose other batches must not
 start, and whether another worker is idle."""
-_ANCILLARY_BYTES = socket.CMSG_SPACE(FILES_MAX * 4)
-_RECEIVE = int(socket.MSG_CMSG_CLOEXEC)
-_SEND = int(socket.MSG_NOSIGNAL)
-NO_WAIT = int(socket.MSG_DONTWAIT)
+_ANCILLARY_BYTES = 64 + 4 * FILES_MAX
+# A client on another system than Linux imports this module, but never has process workers.
+_RECEIVE, _SEND, NO_WAIT = (int(getattr(socket, f"MSG_{name}", 0)) for name in ("CMSG_CLOEXEC", "NOSIGNAL", "DONTWAIT"))
 
 
 class File:

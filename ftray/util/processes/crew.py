@@ -37,7 +37,8 @@ def _forget_workers() -> None:
     multiprocessing.process._children.difference_update(_processes)  # type: ignore[attr-defined]
 
 
-os.register_at_fork(after_in_child=_forget_workers)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_workers)
 
 
 class Member:

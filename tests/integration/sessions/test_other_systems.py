@@ -28,7 +28,7 @@ patterns = (
 )
 for pattern in patterns:
     for path in root.glob(pattern):
-        if path.stem not in ("__init__", "mypy", "joblib"):
+        if path.stem not in ("__init__", "mypy", "joblib", "pool_memmaps"):
             importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
 for name in COMMANDS:
     main([name, "--help"], standalone_mode=False)

@@ -384,7 +384,8 @@ def test_a_program_that_never_calls_init() -> None:
     register_ftray()
     assert dask.delayed(abs)(-2).compute() == 2
     ftray.shutdown()
-    assert joblib.parallel.BACKENDS["ftray"]().effective_n_jobs(-1) == ftray.cluster_resources()["CPU"]
+    assert joblib.parallel.BACKENDS["ftray"]().effective_n_jobs(-1) == joblib.cpu_count()
+    assert not ftray.is_initialized()
     """).close()
 
 
