@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from benchmarks.client import rows as client
 from benchmarks.compaction import rows as compaction
 from benchmarks.everyday import rows as everyday
+from benchmarks.graphs import rows as graphs
 from benchmarks.libraries import rows as libraries
 from benchmarks.memory import rows as memory
 from benchmarks.micro import rows as micro
@@ -26,6 +27,7 @@ CATALOG: dict[str, Sequence[Row]] = {
     "micro": micro.ROWS,
     "everyday": everyday.ROWS,
     "memory": memory.ROWS,
+    "graphs": graphs.ROWS,
     "spot": spot.ROWS,
     "libraries": libraries.ROWS,
     "preload": preload.ROWS,

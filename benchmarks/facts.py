@@ -18,7 +18,7 @@ from benchmarks.runner import SOURCE
 from ftray import VERSION
 from ftray.raylet.session.machine import usable_cpus
 
-PACKAGES = ("python", "ray", "dask", "joblib", "mpire", "numpy", "pandas", "scikit-learn")
+PACKAGES = ("python", "ray", "dask", "frisky", "joblib", "mpire", "numpy", "pandas", "scikit-learn", "xarray")
 _PRINT_VERSIONS = (
     "import importlib.metadata as m, json, platform as p; "
     "python = p.python_implementation() + ' ' + p.python_version(); "

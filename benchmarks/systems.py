@@ -1,4 +1,4 @@
-"""Starts ftray, Ray or Dask's own cluster with two CPUs, warms its workers, and counts the bytes that it spills.
+"""Starts ftray, Ray, Dask's cluster or Frisky with two CPUs, warms its workers, and counts the bytes that it spills.
 
 ftray counts those bytes itself. For the others they are what the kernel saw their spilling processes write to files.
 With Dask that includes the buffers of its shuffle.
@@ -121,9 +121,25 @@ class Dask(RunningSystem):
         return _written_by(map(psutil.Process, self._client.run(os.getpid).values()))
 
 
+class Frisky(RunningSystem):
+    """A scheduler for Dask that is written in Rust. Its client makes itself Dask's default."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    def warm(self, modules: Sequence[str]) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            # The client has no `run`, and might take equal calls for one task.
+            calls = [self._client.submit(import_and_meet, modules, folder, key=f"{folder}-{i}") for i in range(CPUS)]
+            self._client.gather(calls)
+
+
 @contextmanager
 def started(name: str, store_bytes: int, **session: Any) -> Iterator[RunningSystem]:
-    """Starts "ftray", "nodes" (a cluster of ftray), "ray", "dask" or "plain". `session` has arguments of `init`."""
+    """Starts "ftray", "nodes" (a cluster of ftray), "ray", "dask", "frisky" or "plain".
+
+    `session` has arguments of `init`.
+    """
     if name == "plain":
         yield Plain()
     elif name == "dask":
@@ -134,6 +150,12 @@ def started(name: str, store_bytes: int, **session: Any) -> Iterator[RunningSyst
         with LocalCluster(n_workers=CPUS, threads_per_worker=1, processes=True, host="127.0.0.1", **web) as cluster:
             with Client(cluster) as client:
                 yield Dask(client)
+    elif name == "frisky":
+        import frisky
+
+        quiet = {"dashboard_address": "127.0.0.1:0", "silence_summary": True}
+        with frisky.LocalCluster(n_workers=CPUS, threads_per_worker=1, processes=True, **quiet) as cluster:
+            yield Frisky(cluster.get_client())
     elif name == "nodes":
         from ftray.cluster_utils import Cluster
 
