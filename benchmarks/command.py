@@ -34,7 +34,8 @@ finish. A missed target, or the failure of an alternative, is only reported."""
 EPILOG = """\
 `published` measures the rows of docs/benchmarks.md, and writes that page, its chart, its data and the README's table.
 A trial, which is a run of some rows or with other options, writes only to --out. So does a run in which any system
-failed: its exit code is 1, and --resume then repeats the rows that failed or are missing.
+failed: its exit code is 1, and --resume then repeats the rows that failed or are missing. To renew one section,
+measure it, as with `published/graphs`, and then run `--merge build/benchmarks/benchmarks.json`.
 
 examples:
   make bench BENCH='memory/sorts spot'
@@ -90,6 +91,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--out", type=Path, default=SOURCE / "build" / "benchmarks", help="for the results (default: build/benchmarks)")
     add("--resume", action="store_true", help="continue the last run, on the same machine and code")
     add("--publish", type=Path, metavar="FILE", help="measure nothing, and write the manual's files from these results")
+    add("--merge", type=Path, metavar="FILE", help="like --publish, but keep the sections that these results lack")
     return parser
 
 
@@ -103,6 +105,9 @@ def main(arguments: Sequence[str]) -> int:
             return 0
         if options.publish:
             publishing.publish(publishing.read(options.publish))
+            return 0
+        if options.merge:
+            publishing.merge(publishing.read(options.merge))
             return 0
         return _run(options)
     except UsageError as error:

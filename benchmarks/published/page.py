@@ -15,7 +15,7 @@ from benchmarks.figures import Figures
 from benchmarks.published.chart import TITLE
 from benchmarks.published.results import NAMES, Outcome, Results, times
 from benchmarks.published.sections import HEADLINES, SECTIONS, Section
-from benchmarks.rows import Row
+from benchmarks.rows import BEST, Row
 
 READING = """\
 *Speed* is ftray's speed as a multiple of the best alternative's, so ftray is slower where it is below 1. A figure
@@ -68,17 +68,22 @@ def _section(section: Section, results: Results) -> Iterator[str]:
     if rows:
         yield from (f"## {section.title}", textwrap.fill(section.method, 120))
         yield _table(("benchmark", "speed", "ftray", "alternatives"), rows)
-    if section.has_mean:
-        yield from _mean([row for row in section.rows if row.in_mean], results)
+    for against in section.means:
+        yield from _mean([row for row in section.rows if row.in_mean], against, results)
+    if differences := results.own_runs.get(section.name):
+        setup = "; ".join(f"{name}: {value}" for name, value in differences.items())
+        yield textwrap.fill(f"These rows come from a run of their own ({setup}).", 120)
 
 
-def _mean(rows: Sequence[Row], results: Results) -> Iterator[str]:
+def _mean(rows: Sequence[Row], against: str, results: Results) -> Iterator[str]:
     """A paragraph with the mean speed and the slowest row, if all rows were measured."""
-    speeds = {row.title: speed for row in rows if (speed := results.speed(row))}
+    speeds = {row.title: speed for row in rows if (speed := results.speed(row, against))}
     if len(speeds) == len(rows):
         mean = times(statistics.geometric_mean(speeds.values()))
         slowest = min(speeds, key=speeds.__getitem__)
-        yield f"The geometric mean of {len(rows)} rows is {mean}. The slowest is {slowest}: {times(speeds[slowest])}."
+        lowest = times(speeds[slowest])
+        subject = "The" if against == BEST else f"Against {NAMES.get(against, against)}, the"
+        yield f"{subject} geometric mean of {len(rows)} rows is {mean}. The slowest is {slowest}: {lowest}."
 
 
 def _losses(results: Results) -> Iterator[tuple[str, str, str]]:

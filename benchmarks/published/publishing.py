@@ -1,7 +1,7 @@
 """Measures the rows of docs/benchmarks.md, and writes that page, its chart, its data and the README's table.
 
 Role: shell. The results so far are saved after each row. The manual changes only after a whole run with the ordinary
-options, in which no system failed, or on request.
+options, in which no system failed, or on request. `merge` replaces single sections.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ import msgspec
 from benchmarks.published.chart import chart
 from benchmarks.published.page import page, readme_with
 from benchmarks.published.results import Outcome, Results
+from benchmarks.published.sections import SECTIONS
 from benchmarks.results import Result
 from benchmarks.rows import VALUE, Row
 from benchmarks.runner import SOURCE, BenchmarkError, Runner
 from ftray import VERSION
 
 ORIGIN = "All figures on this page come from one run of `make bench BENCH=published`, on [one machine](#method)."
+MERGED_ORIGIN = "The figures on this page come from `make bench BENCH=published`, on [one machine](#method)."
 DATA = "benchmarks.json"
 OPTIONS = "options"
 """The entry of `Results.about` that has the options of a trial."""
@@ -68,6 +70,29 @@ def resumed(earlier: Results, about: Mapping[str, str]) -> Results:
     return Results(ORIGIN, earlier.about, rows)
 
 
+def merged(published: Results, run: Results) -> Results:
+    """The published results, with the sections of a later run in place of their own.
+
+    Raises BenchmarkError for a run with other options, or with only part of a section.
+    """
+    _refuse_options(run)
+    sections = [section for section in SECTIONS if any(row.name in run.rows for row in section.rows)]
+    if missing := [row.name for section in sections for row in section.rows if row.name not in run.rows]:
+        raise BenchmarkError(f"only whole sections can be merged, and the run lacks {', '.join(missing)}")
+    differences = {name: value for name, value in run.about.items() if published.about.get(name) != value}
+    return Results(
+        MERGED_ORIGIN if published.origin == ORIGIN else published.origin,
+        published.about,
+        published.rows | run.rows,
+        published.own_runs | {section.name: differences for section in sections},
+    )
+
+
+def merge(run: Results) -> None:
+    """Writes the manual's files, in which only the sections of this run change. Raises BenchmarkError."""
+    publish(merged(read(SOURCE / "docs" / DATA), run))
+
+
 def read(path: Path) -> Results:
     try:
         return msgspec.json.decode(path.read_bytes(), type=Results)
@@ -82,11 +107,15 @@ def write(results: Results, folder: Path) -> None:
     (folder / "benchmarks.svg").write_text(chart(results), encoding="utf-8")
 
 
-def publish(results: Results) -> None:
-    """Writes the manual's files. Raises BenchmarkError for the results of a trial."""
+def _refuse_options(results: Results) -> None:
     if OPTIONS in results.about:
         options = results.about[OPTIONS]
         raise BenchmarkError(f"the page would misdescribe results that were measured with {options}: measure without")
+
+
+def publish(results: Results) -> None:
+    """Writes the manual's files. Raises BenchmarkError for the results of a trial."""
+    _refuse_options(results)
     write(results, SOURCE / "docs")
     readme = SOURCE / "README.md"
     readme.write_text(readme_with(results, readme.read_text("utf-8")), encoding="utf-8")

@@ -9,9 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from benchmarks.everyday import rows as everyday
+from benchmarks.graphs import rows as graphs
 from benchmarks.memory import rows as memory
 from benchmarks.micro import rows as micro
-from benchmarks.rows import COMPARISONS, Row
+from benchmarks.rows import BEST, COMPARISONS, Row
 from benchmarks.spot import rows as spot
 
 TIMEOUT_MAX_S = 300
@@ -24,7 +25,8 @@ class Section:
     method: str
     rows: Sequence[Row]
     whole_programs: bool = True
-    has_mean: bool = False
+    means: Sequence[str] = ()
+    """The systems against which the page gives a geometric mean. `BEST` stands for each row's best alternative."""
 
 
 def _named(rows: Sequence[Row], names: str) -> list[Row]:
@@ -44,7 +46,7 @@ EVERYDAY = Section(
     "other tools do the same work in their own natural way, with their default start method. All must print the same "
     "checksum. The mean leaves out the queue, and the ten numbers, which show the cost of the start alone.",
     everyday.ROWS,
-    has_mean=True,
+    means=(BEST,),
 )
 DASK = Section(
     "dask",
@@ -53,6 +55,15 @@ DASK = Section(
     "processes. The frames have 17 million rows. The queries are derived from TPC-H, at scale 1. The time leaves out "
     "start-up and imports. The ratios depend on the data and the number of partitions.",
     _grouped(memory.ROWS, "collections", "tpch"),
+)
+GRAPHS = Section(
+    "graphs",
+    "Dask graphs of many small steps, and xarray",
+    "The same program runs on ftray, on Dask's own cluster and on Frisky, a closed scheduler for Dask that is written "
+    "in Rust. Each has two worker processes with one thread, and all must give the same checksum. The time leaves out "
+    "start-up and imports. It includes building and optimising the graph, which is Dask's own work on every system.",
+    graphs.ROWS,
+    means=("frisky", "dask"),
 )
 SORTS = Section(
     "sorts",
@@ -91,7 +102,7 @@ OPERATIONS = Section(
     ),
     whole_programs=False,
 )
-SECTIONS = (EVERYDAY, DASK, SORTS, SPOT, RECOVERY, OPERATIONS)
+SECTIONS = (EVERYDAY, DASK, GRAPHS, SORTS, SPOT, RECOVERY, OPERATIONS)
 
 HEADLINES = (
     (
@@ -100,6 +111,7 @@ HEADLINES = (
         ("multiprocessing", "concurrent.futures", "joblib", "mpire"),
     ),
     ("Dask's arrays and frames", DASK.rows, ("dask",)),
+    ("Dask graphs of many small steps, and xarray", GRAPHS.rows, ("dask", "frisky")),
     ("sorting 2 GB with a store of 400 MB", SORTS.rows, ("ray",)),
     ("recovering from a killed worker or actor", _named(micro.ROWS, "retry restart"), ("ray",)),
     ("empty tasks and actor calls", _named(micro.ROWS, "tasks-sync tasks-1000 calls-sync calls-1000"), ("ray",)),

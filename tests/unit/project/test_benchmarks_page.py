@@ -9,9 +9,9 @@ import pytest
 from benchmarks import catalog
 from benchmarks.published.chart import chart
 from benchmarks.published.page import headlines, page, readme_with
-from benchmarks.published.publishing import finish, read, resumed, write
+from benchmarks.published.publishing import ORIGIN, finish, merged, read, resumed, write
 from benchmarks.published.results import Results
-from benchmarks.published.sections import EVERYDAY, SECTIONS, SORTS
+from benchmarks.published.sections import EVERYDAY, GRAPHS, SECTIONS, SORTS
 from benchmarks.runner import SOURCE, BenchmarkError
 
 ROWS = {
@@ -61,6 +61,30 @@ def test_everyday_scripts_have_a_mean_and_a_headline_against_the_best_alternativ
     results = Results("Made up.", {}, rows)
     assert "rows is 2.0×. The slowest is" in page(results)
     assert [span for _, _, span in headlines(results)] == ["0.50× to 2.0×"]
+
+
+def test_graphs_have_a_mean_against_each_alternative() -> None:
+    rows = {row.name: {"ftray": [1.0], "dask": [4.0], "frisky": [1.0]} for row in GRAPHS.rows}
+    rows["climatology"]["frisky"] = [2.0 ** len(rows)]
+    text = page(Results("Made up.", {}, rows))
+    assert "Against Frisky, the geometric mean of 10 rows is 2.0×." in text
+    assert "Against Dask's cluster, the geometric mean of 10 rows is 4.0×." in text
+
+
+def test_a_merged_section_replaces_only_its_rows_and_names_its_own_setup() -> None:
+    sorts = {row.name: {"ftray": [1.0], "ray": [7.0]} for row in SORTS.rows}
+    run = Results(ORIGIN, {"date": "Tuesday", "processor": "small", "ray": "9"}, sorts)
+    results = merged(Results(ORIGIN, RESULTS.about, ROWS), run)
+    assert results.rows == ROWS | sorts and results.about == RESULTS.about and "one run" not in results.origin
+    before, after = page(results).split(f"## {SORTS.title}")
+    assert "a run of their own (date: Tuesday; ray: 9)." in after.partition("##")[0] and "Tuesday" not in before
+
+
+def test_part_of_a_section_or_a_run_with_options_is_not_merged() -> None:
+    with pytest.raises(BenchmarkError, match="the run lacks sort-300"):
+        merged(RESULTS, Results("", {}, {"sort-40": ROWS["sort-40"]}))
+    with pytest.raises(BenchmarkError, match="measured with --scale 0.1"):
+        merged(RESULTS, Results("", {"options": "--scale 0.1"}, {}))
 
 
 def test_the_chart_has_the_whole_programs() -> None:
