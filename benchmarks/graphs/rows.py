@@ -45,6 +45,6 @@ ROWS = (
     _workload("tall_svd", "arrays", "SVD of a tall matrix, 1,000 chunks"),
     _workload("small_groupby", "frames", "groupby, 500 small partitions"),
     _workload("rolling_maximum", "xarray", "rolling mean, monthly maximum, 365 chunks"),
-    _workload("climatology", "xarray", "anomalies from a climatology, 365 chunks"),
+    _workload("climatology", "xarray", "anomalies from a climatology, 180 chunks"),
     _workload("weighted_mean", "xarray", "weighted global mean, 1,000 chunks"),
 )

@@ -19,8 +19,8 @@ import xarray as xr
 from dask.datasets import timeseries
 
 WORDS = [f"word{number}" for number in range(2_000)]
-LATITUDES = np.linspace(-89, 89, 90)
-LONGITUDES = np.arange(0, 360, 2)
+LATITUDES = np.linspace(-88, 88, 45)
+LONGITUDES = np.arange(0, 360, 4)
 
 
 def checksum(values: Any) -> str:
@@ -76,8 +76,9 @@ def _square_array(chunks: int, chunk_side: int, scale: float) -> da.Array:
 
 
 def diffuse(block: np.ndarray) -> np.ndarray:
-    neighbours: np.ndarray = sum(np.roll(block, shift, axis) for shift in (-1, 1) for axis in (0, 1))
-    return (block + neighbours) / 5
+    neighbours = (np.roll(block, shift, axis) for shift in (-1, 1) for axis in (0, 1))
+    mean: np.ndarray = sum(neighbours, block) / 5
+    return mean
 
 
 def overlap_rounds(scale: float = 1.0) -> str:
@@ -122,7 +123,7 @@ def small_groupby(scale: float = 1.0) -> str:
 
 
 def _field(chunks: int, chunk_steps: int, step: str) -> xr.DataArray:
-    """Random values on a global grid of two degrees, in chunks along the time."""
+    """Random values on a global grid of four degrees, in chunks along the time."""
     times = pd.date_range("2001-01-01", periods=chunks * chunk_steps, freq=step)
     grid = (len(LATITUDES), len(LONGITUDES))
     values = da.random.default_rng(0).random((len(times), *grid), chunks=(chunk_steps, *grid))
@@ -130,14 +131,14 @@ def _field(chunks: int, chunk_steps: int, step: str) -> xr.DataArray:
 
 
 def rolling_maximum(scale: float = 1.0) -> str:
-    """A year in steps of six hours, with a chunk for each day. The window is a day long."""
-    field = _field(_scaled(365, scale), 4, "6h")
-    return checksum(field.rolling(time=4, min_periods=1).mean().resample(time="MS").max().compute())
+    """A year in steps of three hours, with a chunk for each day. The window has three steps."""
+    field = _field(_scaled(365, scale), 8, "3h")
+    return checksum(field.rolling(time=3, min_periods=1).mean().resample(time="MS").max().compute())
 
 
 def climatology(scale: float = 1.0) -> str:
-    """Ten years of days in chunks of ten, and the variance of their differences from each calendar month's mean."""
-    months = _field(_scaled(365, scale), 10, "D").groupby("time.month")
+    """Five years of days in chunks of ten, and the variance of their differences from each calendar month's mean."""
+    months = _field(_scaled(180, scale), 10, "D").groupby("time.month")
     anomaly = months - months.mean("time")
     return checksum((anomaly**2).mean("time").compute())
 
