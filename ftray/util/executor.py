@@ -43,7 +43,7 @@ class FtrayExecutor(BaseExecutor):
     tasks. The executor then calls `ftray.init()` if no session is running, and that session outlives it.
     """
 
-    _inherits_modules = True
+    _is_joblibs = False
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class FtrayExecutor(BaseExecutor):
 
         given = {"max_retries": self._max_retries, "max_calls": self._max_tasks_per_child}
         options |= {name: value for name, value in given.items() if value is not None}
-        return task_engine(max_workers, self._setup, options, self._inherits_modules)
+        return task_engine(max_workers, self._setup, options, self._is_joblibs)
 
     def _choose_start(self) -> Start | None:
         return choose_start(self._mp_context, "spawn" if self._max_tasks_per_child else None)

@@ -5,9 +5,8 @@ those bytes, so only the arguments are new in each call. A stateful callable (a 
 object) is sent as a value with every call.
 
 Rules:
-- All caches are bounded, because a worker serves many executors. What a call inherits is undone after it.
-- An executor with an initializer has workers of its own: its environment has a unique `EXECUTOR_VARIABLE`. As in a
-  pool's worker, functions of the main script share their globals there.
+- All caches are bounded, because a worker may serve many executors. It then undoes what a call has inherited.
+- An executor has workers of its own (`own_workers.py`), except joblib's without an initializer.
 - `call` and `call_chunk` serve checkpointed calls, which are named by their arguments and so inherit nothing.
 
 Rejected: exporting each function as its own remote function (a program that submits closures would fill the GCS, and an
@@ -21,23 +20,21 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.base import system
-from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import deserialize
 from ftray.base.serialization.reductions import SCALARS
 from ftray.features.core import get_core
 from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.user_calls import SeparateCalls, run_separately
-from ftray.runtime_env import decode, encode
 from ftray.util.batches import name_of
 from ftray.util.inheritance import Heir, Share
+from ftray.util.own_workers import reserve_worker
 from ftray.util.pool_values import Packed, sent, unpack, writable
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""
 EXECUTORS_MAX = 8
 """Number of executors whose state a worker remembers."""
-EXECUTOR_VARIABLE = "FTRAY_EXECUTOR"
 
 _functions: OrderedDict[bytes, Callable[..., Any]] = OrderedDict()
 
@@ -55,7 +52,7 @@ class _Served:
     def initialize(self, initializer: Packed, share: Share) -> None:
         """Runs the initializer, unless it has run. Raises InitializerFailed."""
         if not self._is_initialized:
-            _reserve_worker()
+            reserve_worker()
             directory = current_directory()
             try:
                 self.heir.enter(share, lambda: _run_initializer(*unpack(initializer)))
@@ -91,8 +88,8 @@ def call_chunk(function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
 
 
 def call_inheriting(key: bytes, setup: Any, share: Share, is_chunk: bool, /, *args: Any, **kwargs: Any) -> Any:
-    """Runs `call` or `call_chunk` for the executor `key`. `setup` is None, or begins with its initializer and the share
-    of that."""
+    """Runs `call` or `call_chunk` for the executor `key`. `setup` is None in a shared worker. Else it begins with the
+    initializer and the share of that."""
     if (served := _served.get(key)) is None:
         served = _served[key] = _Served()
         if len(_served) > EXECUTORS_MAX:
@@ -108,17 +105,9 @@ def call_inheriting(key: bytes, setup: Any, share: Share, is_chunk: bool, /, *ar
             served.heir.leave()
 
 
-def _reserve_worker() -> None:
-    """Tasks that this worker submits get its environment. Without the variable, they run in other workers."""
-    share_globals()
-    runtime = get_core().runtime
-    environment = decode(runtime.environment)
-    environment["env_vars"] = {name: text for name, text in environment.env_vars().items() if name != EXECUTOR_VARIABLE}
-    runtime.environment = encode(environment)
-
-
-def _run_initializer(function: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    run_separately("initializer", _prepared(function), *args)
+def _run_initializer(function: Callable[..., Any] | None, args: tuple[Any, ...]) -> None:
+    if function is not None:
+        run_separately("initializer", _prepared(function), *args)
 
 
 def _prepared(function: Any) -> Any:

@@ -37,6 +37,7 @@ from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
+from ftray.base import system
 from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import serialize_function
 from ftray.base.serialization.pickler import is_ndarray
@@ -53,7 +54,7 @@ from ftray.util.arrivals import Arrivals
 from ftray.util.batches import is_plain_function, name_of, timing_key
 from ftray.util.call_engine import CallEngine
 from ftray.util.errors import as_raised, remote_traceback
-from ftray.util.executor_calls import EXECUTOR_VARIABLE, InitializerFailed, call, call_chunk, call_inheriting
+from ftray.util.executor_calls import InitializerFailed, call, call_chunk, call_inheriting
 from ftray.util.executor_futures import (
     SHUT_DOWN,
     BrokenFtrayExecutor,
@@ -66,8 +67,9 @@ from ftray.util.executor_futures import (
     start,
 )
 from ftray.util.executor_turns import Turns, in_turn, is_refusal
-from ftray.util.inheritance import Inheritance
-from ftray.util.pool_values import pack, sent, writable
+from ftray.util.inheritance import Inheritance, Place, assigned_globals
+from ftray.util.own_workers import EXECUTOR_VARIABLE, end_workers
+from ftray.util.pool_values import pack, sent_without, writable
 
 AHEAD_US = 4000
 """Measured run time dispatched per worker, including the running call."""
@@ -88,6 +90,14 @@ DISPATCH_FOR_OTHERS_MAX = 1000
 _spare_lock = threading.RLock()
 _spare: weakref.WeakKeyDictionary[Core, dict[Any, list[ClassQueue]]] = weakref.WeakKeyDictionary()
 """Scheduling classes of finished executors, kept for reuse because the session never frees them."""
+_spare_variables: weakref.WeakKeyDictionary[Core, list[str]] = weakref.WeakKeyDictionary()
+"""The values of `EXECUTOR_VARIABLE` whose workers have exited."""
+
+
+def _take_variable(core: Core) -> str:
+    with _spare_lock:
+        spare = _spare_variables.setdefault(core, [])
+        return spare.pop() if spare else system.urandom(16).hex()
 
 
 def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, ClassQueue]:
@@ -103,6 +113,7 @@ def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, Cl
         made = core.submitter.dispatcher.class_for(key, like.resources, like.name, like.retriable)
         made.want_max = min(made.want_max, max_workers)
         made.workers_max = max_workers
+        made.workers = {} if EXECUTOR_VARIABLE in like.environment else None
         made.environment = like.environment
         made.spread = like.spread
         made.where = like.where
@@ -148,8 +159,9 @@ class Engine(CallEngine[Call]):
         initializer: Callable[..., Any] | None,
         initargs: tuple[Any, ...],
         options: dict[str, Any],
-        inherits_modules: bool = True,
+        is_joblibs: bool = False,
     ) -> None:
+        """joblib's workers outlive a loop, and do not inherit the globals of modules."""
         super().__init__(core, Arrivals(core))
         self.pid = os.getpid()
         self.max_workers = max_workers
@@ -169,16 +181,21 @@ class Engine(CallEngine[Call]):
         ]
         """The target of each function: one table for single calls, and one for chunks."""
         self.key = os.urandom(16)
-        self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
+        self.initializer = initializer, tuple(initargs)
         self.setup: tuple[Any, ...] | None = None
         """The packed initializer and its share."""
+        self.left_out: tuple[Place, ...] = ()
+        """The globals that calls need not bring."""
+        self.variable = ""
+        """The value of `EXECUTOR_VARIABLE`, if the executor has workers of its own."""
         self.inheritance: Inheritance | None = None
         in_worker: tuple[Callable[..., Any], ...] = call, call_chunk
         if initializer is not None or not (core.checkpoints is not None or options.get("checkpoint")):
-            self.inheritance = Inheritance(core, options, inherits_modules)
+            self.inheritance = Inheritance(core, options, not is_joblibs)
             in_worker = call_inheriting, call_inheriting
-        if initializer is not None:
-            own = with_variable(options.get("runtime_env"), EXECUTOR_VARIABLE, self.key.hex())
+        if initializer is not None or (self.inheritance is not None and not is_joblibs):
+            self.variable = _take_variable(core)
+            own = with_variable(options.get("runtime_env"), EXECUTOR_VARIABLE, self.variable)
             options = {**options, "runtime_env": own}
         self.turns = Turns() if max_workers == 1 and _may_take_turns(core, options) else None
         self.one_by_one = (max_workers == 1 and self.turns is None) or core.runtime.config.pipeline_depth_max == 1
@@ -236,7 +253,8 @@ class Engine(CallEngine[Call]):
             known = Target(self.remote_for(name_of(function), chunked), None)
             if stays:
                 known.share = self.inheritance and self.inheritance.share_of(function)
-                data: Any = serialize_function(function if self.inheritance is None else sent(function))[0]
+                sent = function if self.inheritance is None else sent_without(self.left_out, function)
+                data: Any = serialize_function(sent)[0]
                 known.sent = data if len(data) <= INLINE_BYTES_MAX else put(data)
             self.targets[chunked][key] = known
         if stays:
@@ -248,9 +266,10 @@ class Engine(CallEngine[Call]):
         made = self.remotes[chunked].options(name=name)
         made._ftray_bind(self.core)
         made._ftray_info.first_site = call_site()
-        if self.setup is None and self.initializer is not None and self.inheritance is not None:
+        if self.setup is None and self.variable and self.inheritance is not None:
             share = self.inheritance.share_of(self.initializer[0], is_initializer=True)
-            self.setup = pack(self.core, self.initializer, "initializer"), share
+            self.left_out, unpicklable = assigned_globals(self.initializer[0])
+            self.setup = pack(self.core, self.initializer, "initializer", unpicklable), share
         if self.own_class is None:
             self.own_class = _take_class(self.core, made._ftray_class, self.max_workers)
         made._ftray_class = self.own_class[1]
@@ -312,16 +331,25 @@ class Engine(CallEngine[Call]):
         if self.inheritance is None:
             return args, kwargs
         if kwargs or not SCALARS.issuperset(map(type, args)):
-            args = tuple(map(_sent_argument, args))
-            kwargs = {name: _sent_argument(value) for name, value in kwargs.items()}
+            args = tuple(map(self.sent_argument, args))
+            kwargs = {name: self.sent_argument(value) for name, value in kwargs.items()}
             setup = setup and (*setup, LoadsAs(share_globals))  # Functions in the arguments load before the call.
         return (self.key, setup, target.share, taken.chunked, *args), kwargs
+
+    def sent_argument(self, value: Any) -> Any:
+        """A task resolves a reference, and stores a large array once for all calls, only if it is not wrapped."""
+        is_bare = isinstance(value, ObjectRef) or (is_ndarray(type(value)) and not value.dtype.hasobject)
+        return value if is_bare else sent_without(self.left_out, value)
 
     # --- the thread --------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
         self.serve()
+        if self.variable and self.own_class is not None and (workers := self.own_class[1].workers):
+            end_workers(self.core, workers)
         self.leave_class_if_idle()
+        if self.variable and self.is_idle():
+            _spare_variables[self.core].append(self.variable)
 
     def is_idle(self) -> bool:
         return not (self.running or self.queue or self.refused)
@@ -421,7 +449,8 @@ class Engine(CallEngine[Call]):
         self.stop_thread()
         for each in left:
             each.future.cancel()
-        self.leave_class_if_idle()  # The next executor may come before the thread has ended, and can use the leases.
+        if not self.variable:  # The next executor may come before the thread has ended, and can use the leases.
+            self.leave_class_if_idle()
 
     def leave_class_if_idle(self) -> None:
         with self.lock:
@@ -447,7 +476,7 @@ class Engine(CallEngine[Call]):
 
 
 def task_engine(
-    max_workers: int | None, setup: tuple[Any, Any] | None, options: dict[str, Any], inherits_modules: bool
+    max_workers: int | None, setup: tuple[Any, Any] | None, options: dict[str, Any], is_joblibs: bool
 ) -> Engine:
     """Returns an engine for an executor's arguments, and starts a session if there is none."""
     RemoteFunction(call, options)  # validates the options before anything starts
@@ -458,7 +487,7 @@ def task_engine(
         max_workers = max(1, int(cpus / needs) if needs else int(cpus))
     # Pack a `runtime_env` directory once, not for each function.
     initializer, initargs = setup or (None, ())
-    return Engine(core, max_workers, initializer, initargs, portable(options, core), inherits_modules)
+    return Engine(core, max_workers, initializer, initargs, portable(options, core), is_joblibs)
 
 
 _exports: weakref.WeakKeyDictionary[Core, dict[Any, dict[Any, Any]]] = weakref.WeakKeyDictionary()
@@ -479,12 +508,6 @@ def _may_take_turns(core: Core, options: dict[str, Any]) -> bool:
     return not any(
         options.get(name) for name in ("retry_exceptions", "speculative", "max_calls", "timeout_s", "checkpoint")
     )
-
-
-def _sent_argument(value: Any) -> Any:
-    """A task resolves a reference, and stores a large array once for all calls, only if it is not wrapped."""
-    is_bare = isinstance(value, ObjectRef) or (is_ndarray(type(value)) and not value.dtype.hasobject)
-    return value if is_bare else sent(value)
 
 
 def own_error(error: BaseException) -> BaseException:

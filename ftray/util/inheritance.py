@@ -11,6 +11,7 @@ An initializer may set a global without naming it, so its share has all globals 
 
 from __future__ import annotations
 
+import dis
 import functools
 import os
 import sys
@@ -25,9 +26,9 @@ from ftray.base import system
 from ftray.base.origins import file_of, is_users_module, namespace_of
 from ftray.base.serialization.codec import attempt, serialize
 from ftray.base.serialization.digests import comparable_form, digest_of
-from ftray.base.serialization.instructions import modules_imported_by
+from ftray.base.serialization.instructions import codes_of, modules_imported_by
 from ftray.base.serialization.package_versions import is_distributed
-from ftray.base.serialization.reached_code import UNBOUND, Reach, UserCode, assign, functions_in
+from ftray.base.serialization.reached_code import UNBOUND, Reach, SentCode, UserCode, assign, functions_in
 from ftray.base.token_variables import child_environment
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.driver.local.core import LocalCore
@@ -35,7 +36,7 @@ from ftray.exceptions import SerializationError
 from ftray.features.core import Core
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.runtime_env import THREAD_VARIABLES, decode
-from ftray.util.pool_values import MachineBoundError, Packed, pack, unpack
+from ftray.util.pool_values import MachineBoundError, Packed, pack, sent, unpack
 
 Share = bytes | tuple[ObjectRef[Any]]
 """The pickle of the environment, the arguments and the globals. A task would resolve a reference outside a tuple."""
@@ -85,6 +86,21 @@ def _reached_globals(code: Any, takes_all: bool = False) -> frozenset[Place]:
         for name, value in list(namespace_of(sys.modules[module]).items())
         if (takes_all or name in reach.names) and name[:2] != "__" and not _is_definition(name, value)
     )
+
+
+def assigned_globals(initializer: Any) -> tuple[tuple[Place, ...], tuple[Place, ...]]:
+    """Returns the globals that an initializer may assign, among those that are sent with functions, and those of them
+    that cannot be pickled. Calls leave out all of them. The initializer brings the others, since it may read or keep
+    them."""
+    values = {
+        (str(each.__globals__.get("__name__")), step.argval): each.__globals__.get(step.argval)
+        for root in _code_in(initializer)
+        for each in Reach(SentCode(root), [root]).functions
+        for code in codes_of(each.__code__)
+        for step in dis.get_instructions(code)
+        if step.opname == "STORE_GLOBAL"
+    }
+    return tuple(values), tuple(place for place, value in values.items() if attempt(sent(value))[0] is not None)
 
 
 def _is_definition(name: str, value: Any) -> bool:

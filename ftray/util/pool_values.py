@@ -46,6 +46,11 @@ def sent(value: Any) -> Any:
     return value if _has_only_scalars(value, 2) else WithReducer(value, _reduce)
 
 
+def sent_without(left_out: tuple[tuple[str, str], ...], value: Any) -> Any:
+    """Like `sent`, but the functions in the value lack these globals."""
+    return value if _has_only_scalars(value, 2) else WithReducer(value, _reduce, left_out)
+
+
 def _has_only_scalars(value: Any, depth: int) -> bool:
     """Recognises the values for which the codec has a quicker pickler."""
     kind = type(value)
@@ -58,9 +63,9 @@ def _has_only_scalars(value: Any, depth: int) -> bool:
     return depth > 1 and len(value) <= SMALL_ITEMS_MAX and all(_has_only_scalars(each, depth - 1) for each in value)
 
 
-def pack(core: Core, value: Any, what: str) -> Packed:
+def pack(core: Core, value: Any, what: str, left_out: tuple[tuple[str, str], ...] = ()) -> Packed:
     """Pickles a value as it is now. It becomes an object if it is large, or holds references that must be counted."""
-    pickled = serialize(sent(value), what)
+    pickled = serialize(sent_without(left_out, value), what)
     if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
         return ObjectRef(core.objects.put(pickled), core.objects)
     return pickled.to_bytes()

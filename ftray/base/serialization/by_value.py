@@ -83,13 +83,17 @@ SOURCE = "_ftray_source"
 _KINDS_OF_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
 
 
-def reduced(parts: Any, thing: Any) -> Any:
-    """Adapts cloudpickle's reduction of a function or class to use our restore functions."""
+def reduced(parts: Any, thing: Any, left_out: tuple[tuple[str, str], ...] = ()) -> Any:
+    """Adapts cloudpickle's reduction of a function or class to use our restore functions. `left_out` is that of
+    `WithReducer`."""
     if type(parts) is not tuple or len(parts) < 3:
         return parts  # pickled by name
     make, arguments, state = parts[:3]
     if make is cloudpickle._make_function:
         _add_for_inner_code(thing, state[1])
+        for module, name in left_out:
+            if thing.__globals__.get("__name__") == module:
+                state[1]["__globals__"].pop(name, None)
         source = source_of(thing.__code__)
         if source is not None:
             state[1][SOURCE] = source
@@ -451,6 +455,15 @@ def share_globals() -> None:
     """Makes received functions of one module share their globals until the process exits."""
     if _state.modules is None:
         _state.modules = {}
+
+
+def received_definition(name: str) -> Any:
+    """With shared globals: the main program's global or class that has arrived under a name. Raises AttributeError."""
+    classes = {each.__qualname__: each for each in list(_received_classes) if each.__module__ == "__main__"}
+    known = classes | (_state.modules or {}).get("__main__", {})
+    if name not in known or _is_special(name):
+        raise AttributeError(f"module '__main__' has no attribute {name!r} in this worker")
+    return known[name]
 
 
 @stable_name

@@ -135,6 +135,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     _array_class: Any = ()
     _out_of_band = False
     _reducer: Callable[[Any], Any] | None = None
+    _left_out: tuple[tuple[str, str], ...] = ()
     has_code = False
     """Whether a function or class has been pickled by value."""
 
@@ -165,9 +166,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self.modules[module_name_of(obj)] = None
                 return parts
             self.has_code = True
-            return by_value.named(parts, obj) if context.is_for_digest else by_value.reduced(parts, obj)
+            if context.is_for_digest:
+                return by_value.named(parts, obj)
+            return by_value.reduced(parts, obj, self._left_out)
         if kind is WithReducer:
             self._reducer = obj.reducer
+            self._left_out = obj.left_out or self._left_out
         elif self._reducer is not None and (parts := self._reducer(obj)) is not NotImplemented:
             return parts
         if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:

@@ -29,13 +29,15 @@ class Call:
 
 
 class WithReducer:
-    """Loads as `value`. From here on ftray's pickler first asks `reducer`, as it would `reducer_override`."""
+    """Loads as `value`. From here on ftray's pickler first asks `reducer`, as it would `reducer_override`.
+    Functions travel without the globals in `left_out`, each of which is the name of a module and of a variable."""
 
-    __slots__ = ("reducer", "value")
+    __slots__ = ("left_out", "reducer", "value")
 
-    def __init__(self, value: Any, reducer: Callable[[Any], Any]) -> None:
+    def __init__(self, value: Any, reducer: Callable[[Any], Any], left_out: tuple[tuple[str, str], ...] = ()) -> None:
         self.value = value
         self.reducer = reducer
+        self.left_out = left_out
 
     def __reduce__(self) -> Any:
         return getitem, ((self.value,), 0)

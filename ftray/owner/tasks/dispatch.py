@@ -149,7 +149,7 @@ class ClassQueue(TaskQueue):
         "__weakref__", "base", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority", "resources", "retriable",
         "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "unneeded", "want", "want_extra",
-        "want_max", "where", "workers_max",
+        "want_max", "where", "workers", "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -196,6 +196,8 @@ class ClassQueue(TaskQueue):
         (`raise_limit`)."""
         self.workers_max = sys.maxsize
         """The user's own limit for the sum of `want_max` and `want_extra`."""
+        self.workers: dict[bytes, str] | None = None
+        """If set, it gets the endpoint of each worker that is leased for the family, by the worker's id."""
         self.want = 0
         self.sent_want = 0
         """The last `want` sent to the raylet."""
@@ -859,6 +861,8 @@ class TaskDispatcher:
         cls = lease.cls
         cls.leases[lease.lease_id] = lease
         self.leases[lease.lease_id] = lease
+        if (workers := cls.family.workers) is not None:
+            workers[lease.worker_id] = lease.endpoint
         if cls.siblings in self._holding:
             cls.siblings.moved = True
             self._release_two(cls.siblings)

@@ -25,7 +25,7 @@ from ftray.util.processes.pickling import SharedArrays, reduce_array
 class LoopExecutor(FtrayExecutor):
     """`variables` are added to the environment of process workers."""
 
-    _inherits_modules = False
+    _is_joblibs = True
     kind: object = None
     """What decides the state of a new worker."""
 

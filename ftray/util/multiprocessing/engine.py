@@ -42,7 +42,7 @@ from ftray.owner.shell.objects.refs import ObjectRef, unreported
 from ftray.runtime_env import PRELOAD_VARIABLE
 from ftray.util.batches import CALL, RETRIES, Batch, Function, is_plain_function
 from ftray.util.call_engine import CallEngine
-from ftray.util.inheritance import Inheritance
+from ftray.util.inheritance import Inheritance, assigned_globals
 from ftray.util.multiprocessing.progress import PoolProgress
 from ftray.util.multiprocessing.scheduler import (
     AHEAD_US,
@@ -67,7 +67,7 @@ from ftray.util.multiprocessing.worker import (
     PoolWorker,
     pickle_if_small,
 )
-from ftray.util.pool_values import pack, sent
+from ftray.util.pool_values import pack, sent_without
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -105,7 +105,8 @@ class Engine(CallEngine[Effect]):
     ) -> None:
         """`setup` is an initializer with its arguments. A `max_retries` of -1 sets no limit."""
         core = get_core()
-        initializer = setup and dump_inband(sent(setup))
+        self._left_out, unpicklable = assigned_globals(setup[0]) if setup else ((), ())
+        initializer = setup and dump_inband(sent_without(unpicklable, setup))
         if initializer and Scan(initializer).sets_variables():  # It runs too late to change workers.
             environment = with_variable(actor_options.get("runtime_env"), PRELOAD_VARIABLE, "0")
             actor_options = {**actor_options, "runtime_env": environment}
@@ -135,9 +136,10 @@ class Engine(CallEngine[Effect]):
         packed = self._functions.get(function) if plain else None
         if packed is None:
             share = self._inheritance.share_of(function)
-            pickled = serialize(sent(function), f"function {getattr(function, '__qualname__', function)}")
+            sent = sent_without(self._left_out, function)
+            pickled = serialize(sent, f"function {getattr(function, '__qualname__', function)}")
             if pickled.refs:
-                return Function(sent(function), None, share=share)  # an argument, so that its references are counted
+                return Function(sent, None, share=share)  # an argument, so that its references are counted
             packed = Function(self._stored_if_large(pickled.to_bytes()), plain, share=share)
             if plain:
                 self._functions[function] = packed
@@ -165,7 +167,7 @@ class Engine(CallEngine[Effect]):
         """Submits a batch with its items as they are now. Returns whether they are large."""
         if not SCALARS.issuperset(map(type, batch.items)):
             try:
-                batch.packed = pack(self.core, batch.items, "items")
+                batch.packed = pack(self.core, batch.items, "items", self._left_out)
             except Exception as error:
                 self._complete(batch, False, _plain(error))
                 return False
@@ -186,7 +188,7 @@ class Engine(CallEngine[Effect]):
             self.submit_job(result, [batch])
             return result.outcome()
         try:
-            reply = self._call(worker, "run", run, CALL, sent(items))
+            reply = self._call(worker, "run", run, CALL, sent_without(self._left_out, items))
         except BaseException as error:
             self._finish(run)
             if isinstance(error, Exception) and not raised_by_handler(error):
@@ -300,7 +302,7 @@ class Engine(CallEngine[Effect]):
 
     def _pack(self, run: Run) -> tuple[int, Any]:
         batch = run.batches[0]
-        packed = pack(self.core, batch.items, "items") if batch.packed is None else batch.packed
+        packed = pack(self.core, batch.items, "items", self._left_out) if batch.packed is None else batch.packed
         if isinstance(packed, ObjectRef):
             run.is_small = False
             return batch.kind, packed

@@ -32,7 +32,6 @@ from typing import Any
 
 from ftray.base import system
 from ftray.base.backoff import Backoff
-from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import deserialize, serialize
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.base.wire.threads import start_thread
@@ -43,6 +42,7 @@ from ftray.owner.shell.runtime.context import current_task
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
 from ftray.util.inheritance import Heir, Share
+from ftray.util.own_workers import adopt_main
 from ftray.util.pool_values import sent
 
 PICKLED = 8
@@ -121,7 +121,7 @@ class PoolWorker:
         self._monitor = _LongBatchMonitor(self._answer_queued)
         self._heir = Heir()
         self._latest_share: Share = b""
-        share_globals()
+        adopt_main()
 
     def setup(self, initializer: bytes | None, share: Share) -> Answer:
         """Runs the initializer and replies with the process id. The third field is 1 if the worker takes bundles."""

@@ -358,7 +358,8 @@ class ProcessEngine(ABC):
         self._poller.unregister(key)
         self.crew.remove(key)
         code = member.process.exitcode or 0  # It is None if another thread has just reaped the process.
-        death = DeathCause(pid=member.process.pid, **{"signal": -code} if code < 0 else {"exit_code": code})
+        pid = member.process.pid
+        death = DeathCause(pid=pid, signal=-code) if code < 0 else DeathCause(pid=pid, exit_code=code)
         self._starts_failed = 0 if was_ready else self._starts_failed + 1
         if self._starts_failed > STARTS_FAILED_MAX * backlog.size:
             backlog.broken = backlog.broken or self._start_error(death)

@@ -29,13 +29,15 @@ CLUSTER_VARIABLES = ("FTRAY_ADDRESS", "FTRAY_FORCED_ADDRESS", "FTRAY_CHECKPOINT_
 
 def is_work_local() -> bool:
     """Whether calls without ftray's options need nothing of a session, and can only run on this machine."""
-    if sys.platform != "linux" or not system.owns_interpreter or any(map(os.environ.get, CLUSTER_VARIABLES)):
+    if sys.platform != "linux" or not system.owns_interpreter:
         return False
+    has_variables = any(map(os.environ.get, CLUSTER_VARIABLES))
     if "ftray.features.core" not in sys.modules:
-        return True
+        return not has_variables
+    from ftray.owner.shell.runtime import fork_guard
     from ftray.util.processes.session import is_dispensable
 
-    return is_dispensable()
+    return fork_guard.forked or (not has_variables and is_dispensable())  # A fork cannot use its parent's session.
 
 
 def _core() -> Any:
