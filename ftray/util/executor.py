@@ -14,7 +14,7 @@ import operator
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from concurrent.futures import Executor as BaseExecutor
 from concurrent.futures import Future
 from itertools import chain, islice
@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from ftray.base import system
 from ftray.base.futures import NotifyingFuture
 from ftray.util.batches import RETRIES, check_retries
-from ftray.util.executor_futures import SHUT_DOWN, BrokenFtrayExecutor, Call, CallCrashedError, check_not_exiting
+from ftray.util.executor_futures import (
+    SHUT_DOWN,
+    AnyFuture,
+    BrokenFtrayExecutor,
+    Call,
+    CallCrashedError,
+    MapFuture,
+    check_not_exiting,
+)
 from ftray.util.executor_processes import ExecutorProcesses
 from ftray.util.processes.inheritance import Start, choose_start, cpu_count, is_work_local
 
@@ -32,6 +40,10 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+SUBMITTED_TOGETHER = 256
+"""Workers start on the calls of `map` while it reads the others. Those from a mere iterator, which may be slow, are
+submitted one by one."""
 
 __all__ = ["BrokenFtrayExecutor", "CallCrashedError", "Executor", "FtrayExecutor"]
 
@@ -172,10 +184,11 @@ class FtrayExecutor(BaseExecutor):
             engine.check_open()
         rows = zip(*iterables)
         if chunksize == 1:
-            return _results(self, fn, rows, deadline, buffersize, False)
+            step = SUBMITTED_TOGETHER if any(isinstance(each, Sized) for each in iterables) else 1
+            return _results(self, fn, rows, deadline, buffersize, step)
         chunks = ((chunk,) for chunk in iter(lambda: list(islice(rows, chunksize)), []))
         buffered = None if buffersize is None else -(-buffersize // chunksize)
-        return chain.from_iterable(_results(self, fn, chunks, deadline, buffered, True))
+        return chain.from_iterable(_results(self, fn, chunks, deadline, buffered, SUBMITTED_TOGETHER, chunked=True))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stops accepting calls. With `wait`, returns when all accepted calls are done.
@@ -233,24 +246,25 @@ def _results(
     rows: Iterator[Any],
     deadline: float | None,
     ahead: int | None,
-    chunked: bool,
+    step: int,
+    chunked: bool = False,
 ) -> Iterator[Any]:
-    """Submits the calls now, before the first result is requested, and returns an iterator over the results."""
+    """Submits the calls now, `step` at a time, and returns an iterator over the results."""
 
-    def submit(some: Iterable[Any]) -> list[Future[Any]]:
-        calls = [Call(NotifyingFuture(), fn, args, {}, chunked) for args in some]
+    def submit(some: Iterable[Any]) -> list[AnyFuture]:
+        calls = [Call(MapFuture(), fn, args, {}, chunked) for args in some]
         if calls:
             executor._ftray_started().add(calls)  # noqa: SLF001
         return [each.future for each in calls]
 
     if ahead is None:
-        return _iterate(deque(submit(rows)), deadline, None)
+        return _iterate(deque(chain.from_iterable(iter(lambda: submit(islice(rows, step)), []))), deadline, None)
     # The closure keeps the executor alive; it would otherwise close when the user drops it.
     return _iterate(deque(submit(islice(rows, ahead))), deadline, lambda: submit(islice(rows, 1)))
 
 
 def _iterate(
-    futures: deque[Future[Any]], deadline: float | None, more: Callable[[], list[Future[Any]]] | None
+    futures: deque[AnyFuture], deadline: float | None, more: Callable[[], list[AnyFuture]] | None
 ) -> Iterator[Any]:
     try:
         while futures:
@@ -263,7 +277,7 @@ def _iterate(
             futures.pop().cancel()
 
 
-def _result_of(future: Future[Any], deadline: float | None) -> Any:
+def _result_of(future: AnyFuture, deadline: float | None) -> Any:
     try:
         return future.result(None if deadline is None else deadline - system.monotonic())
     except BaseException:

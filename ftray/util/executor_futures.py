@@ -9,11 +9,12 @@ import logging
 import os
 import threading
 import weakref
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import CancelledError, Future, InvalidStateError
 from concurrent.futures.process import BrokenProcessPool
 from threading import _register_atexit  # type: ignore[attr-defined]
-from typing import Any
+from typing import Any, TypeAlias
 
+from ftray.base import system
 from ftray.base.pickled_names import stable_name
 from ftray.exceptions import WorkerCrashedError
 
@@ -36,6 +37,53 @@ class CallCrashedError(WorkerCrashedError, BrokenProcessPool):
     """
 
 
+class MapFuture:
+    """The future of a call of `map`, which only one iterator awaits. A `Future` would triple the cost of a tiny call.
+
+    Its fields are entries of one dict, whose `setdefault` and `pop` decide the races between threads."""
+
+    __slots__ = ("_fields",)
+
+    def __init__(self) -> None:
+        self._fields: dict[str, Any] = {}
+
+    def set_running_or_notify_cancel(self) -> bool:
+        return self._fields.setdefault("runs", True) is True
+
+    def running(self) -> bool:
+        return self._fields.get("runs") is True
+
+    def cancel(self) -> None:
+        if not self._fields.setdefault("runs", False):
+            self.set_exception(CancelledError())
+
+    def set_result(self, value: Any) -> None:
+        self._set("value", value)
+
+    def set_exception(self, error: BaseException) -> None:
+        self._set("error", error)
+
+    def _set(self, name: str, outcome: object) -> None:
+        self._fields[name] = outcome
+        if (waiter := self._fields.pop("waiter", None)) is not None:
+            waiter.release()
+
+    def result(self, timeout_s: float | None) -> Any:
+        fields = self._fields
+        if "value" not in fields:
+            waiter = system.Lock()
+            waiter.acquire()
+            fields["waiter"] = waiter
+            if "value" not in fields and "error" not in fields:
+                waiter.acquire(timeout=-1 if timeout_s is None else min(max(timeout_s, 0), threading.TIMEOUT_MAX))
+        if "value" not in fields:
+            raise fields.pop("error") if "error" in fields else TimeoutError()
+        return fields["value"]
+
+
+AnyFuture: TypeAlias = "Future[Any] | MapFuture"
+
+
 class Call:
     """One submitted call, from the queue to its result; `chunked`: a list of calls of one function."""
 
@@ -47,7 +95,7 @@ class Call:
     outcome: tuple[Any, BaseException | None] | None = None
 
     def __init__(
-        self, future: Future[Any], function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], chunked: bool = False
+        self, future: AnyFuture, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], chunked: bool = False
     ) -> None:
         self.future = future
         self.function = function
@@ -56,7 +104,7 @@ class Call:
         self.chunked = chunked
 
 
-def start(future: Future[Any]) -> bool:
+def start(future: AnyFuture) -> bool:
     """Marks a future as running. Returns False if it was cancelled, or completed elsewhere."""
     try:
         return future.set_running_or_notify_cancel()
@@ -64,7 +112,7 @@ def start(future: Future[Any]) -> bool:
         return False
 
 
-def complete(future: Future[Any], value: Any, error: BaseException | None) -> None:
+def complete(future: AnyFuture, value: Any, error: BaseException | None) -> None:
     """Sets a future's outcome; its callbacks run here."""
     try:
         if error is None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +14,7 @@ from ftray.exceptions import DeathCause, SerializationError, TaskCancelledError,
 from ftray.util.batches import CALL, STAR, Batch, Function, is_plain_function, name_of, timing_key
 from ftray.util.executor_futures import (
     SHUT_DOWN,
+    AnyFuture,
     BrokenFtrayExecutor,
     Call,
     CallCrashedError,
@@ -92,7 +92,7 @@ class ExecutorProcesses(ProcessEngine):
         self.abandon(TaskCancelledError())
 
     def _may_send(self, batch: Batch) -> bool:
-        future: Future[Any] = batch.job.future
+        future: AnyFuture = batch.job.future
         return future.running() or start(future)
 
     def _deliver(self, batch: Batch, ok: bool, value: Any) -> None:

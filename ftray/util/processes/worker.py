@@ -19,7 +19,7 @@ from itertools import islice, starmap
 from multiprocessing.util import Finalize
 from time import perf_counter
 from types import FunctionType
-from typing import Any
+from typing import Any, NoReturn
 
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.owner.shell.runtime.context import current_task, pool_worker, task_context
@@ -100,6 +100,11 @@ class Role:
 def main(role: Role, sock: File, slots: File, index: int) -> None:
     with suppress(ConnectionError):  # The program has ended.
         _Worker(role, sock, Slot(channel.map_slots(slots), index)).serve()
+
+
+def _raise_dropped() -> NoReturn:
+    """For an iterator that has taken a call's StopIteration for the end of its items."""
+    raise RuntimeError(DROPPED_RESULTS)
 
 
 class _Worker:
@@ -208,7 +213,7 @@ class _Worker:
                     args, kwargs = with_values(args, kwargs)
                 return True, (given[0] if given else function)(*args, **kwargs)
             if len(items) == 1:
-                return True, self._map(kind, function, iter(items), 1)
+                return True, [*(map if kind & ~SPLITS == MAP else starmap)(function, items)] or _raise_dropped()
             with SeparateCalls(items) as calls:
                 return True, self._map(kind, function, calls, len(items))
         except BaseException as error:
@@ -223,8 +228,8 @@ class _Worker:
         results: list[Any] = []
         for end in range(step, count + step, step):
             results += islice(calls, step)
-            if len(results) < min(end, count):  # The iterator has taken the exception for the end of its items.
-                raise RuntimeError(DROPPED_RESULTS)
+            if len(results) < min(end, count):
+                _raise_dropped()
             if self._slot.words[IS_WANTED] and count - end > 1 and perf_counter() > split_s:
                 break
         return results

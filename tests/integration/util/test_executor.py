@@ -146,6 +146,16 @@ def test_map_is_like_map() -> None:
             list(executor.map(divmod, [1, 1], [1, 0], chunksize=2))
 
 
+def test_the_calls_of_map_start_while_it_reads_an_iterator(tmp_path: Path) -> None:
+    def paths() -> Any:
+        for name in "ab":
+            yield tmp_path / name
+            wait_for_file(tmp_path / name)
+
+    with FtrayExecutor(1) as executor:
+        assert list(executor.map(Path.touch, paths())) == [None, None]
+
+
 def test_map_reads_ahead_no_further_than_its_buffer() -> None:
     taken: list[int] = []
 
