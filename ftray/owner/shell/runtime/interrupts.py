@@ -41,7 +41,7 @@ from ftray.base.wire.user_signals import Handler, deferred, is_uninterrupted, ru
 from ftray.owner.shell.runtime.waiting import SignalPending, block, wait_events, wait_lock
 
 _CODEC_MODULE = "ftray.base.serialization.codec"
-USER_FACING_MODULES = (_CODEC_MODULE, "ftray.worker.diagnostics.debugging")
+USER_FACING_MODULES = (_CODEC_MODULE, "ftray.worker.diagnostics.debugging", "ftray.owner.shell.runtime.user_calls")
 """Runtime modules that run user code or wait for user input."""
 CALLER_MODULES = (
     __name__,
