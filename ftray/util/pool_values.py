@@ -43,12 +43,12 @@ class MachineBoundError(SerializationError):
 
 def sent(value: Any) -> Any:
     """Returns what to pickle in place of a value. It loads as that value."""
-    return value if _has_only_scalars(value, 2) else WithReducer(value, _reduce)
+    return value if _has_only_scalars(value, 2) else WithReducer(value, reduce_value)
 
 
 def sent_without(left_out: tuple[tuple[str, str], ...], value: Any) -> Any:
     """Like `sent`, but the functions in the value lack these globals."""
-    return value if _has_only_scalars(value, 2) else WithReducer(value, _reduce, left_out)
+    return value if _has_only_scalars(value, 2) else WithReducer(value, reduce_value, left_out)
 
 
 def _has_only_scalars(value: Any, depth: int) -> bool:
@@ -75,7 +75,7 @@ def unpack(packed: Packed) -> Any:
     return deserialize(packed) if isinstance(packed, bytes) else get_core().objects.get_one(packed, None)
 
 
-def _reduce(value: Any) -> Any:
+def reduce_value(value: Any) -> Any:
     reducer = _reducer_for(type(value))  # type: ignore[arg-type]
     return NotImplemented if reducer is None else reducer(value)
 

@@ -1,4 +1,4 @@
-"""The task options that `dask.annotate(ray_remote_args={...})` and `priority=` give to the keys of a graph.
+"""The task options that `dask.annotate` gives to the keys of a graph, and the size that Dask notes for its blocks.
 
 Role: reads Dask's graphs. Dask drops annotations when it fuses tasks, so they are read from the layers as they were
 before optimization, and a fused task gets those of all tasks inside it.
@@ -7,8 +7,9 @@ before optimization, and a fused task gets those of all tasks inside it.
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Iterator, Mapping
-from math import inf, isfinite
+from math import inf, isfinite, prod
 from numbers import Real
 from typing import Any
 
@@ -16,36 +17,52 @@ import dask
 from dask.highlevelgraph import HighLevelGraph
 
 from ftray.util.dask.graph import Key, Node, calls_in
+from ftray.util.dask.workers import selector_of
 
 NAMES = ("ray_remote_args", "remote_args")
+CLIENT_NAMES = ("resources", "workers")
+"""The annotations that count only under a `Client`, as they do in Dask."""
+RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "MEMORY": "memory"}
 INDIVISIBLE = ("runtime_env", "scheduling_strategy", "label_selector", "accelerator_type")
 
 log = logging.getLogger("ftray")
 
 
-def surrounding_options() -> dict[str, Any]:
-    """The options of the `dask.annotate` blocks around the computation itself. Raises TypeError."""
-    return _options({name: value for name, value in dask.get_annotations().items() if not callable(value)}, None)
+def surrounding_options(given: Mapping[str, Any], is_client: bool) -> dict[str, Any]:
+    """The options of a computation's keywords, and of the `dask.annotate` blocks around it. Raises TypeError."""
+    annotated = {name: value for name, value in dask.get_annotations().items() if not callable(value)}
+    return _options(given, None, is_client) | _options(annotated, None, is_client)
+
+
+def task_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Leaves out `retries`. They are made within a task, so that they do not spend its retries for lost workers."""
+    return {name: value for name, value in options.items() if name != "retries"}
 
 
 class Annotations:
     """The options by key of what Dask passes to a scheduler. Raises TypeError for an annotation that is not a dict."""
 
-    def __init__(self, graph: Any) -> None:
+    def __init__(self, graph: Any, is_client: bool) -> None:
         self._by_key: dict[Key, dict[str, Any]] = {}
-        layers = {name: layer for each in _layered(graph) for name, layer in each.layers.items() if layer.annotations}
+        all_layers = {name: layer for each in _layered(graph) for name, layer in each.layers.items()}
+        known = [each for layer in all_layers.values() if (each := layer.collection_annotations)]
+        self.block_bytes = max(map(_block_bytes, known), default=inf)
+        """The size of the largest block of the graph's arrays. It is infinite if one is unknown."""
+        layers = {name: layer for name, layer in all_layers.items() if layer.annotations}
         for layer in layers.values():
-            if any(name in layer.annotations for name in (*NAMES, "priority")):
-                self._by_key.update((key, _options(layer.annotations, key)) for key in layer.get_output_keys())
-        if any("resources" in layer.annotations for layer in layers.values()):
+            if any(name in layer.annotations for name in (*NAMES, *CLIENT_NAMES, "priority", "retries")):
+                keys = layer.get_output_keys()
+                self._by_key.update((key, _options(layer.annotations, key, is_client)) for key in keys)
+        if not is_client and any("resources" in layer.annotations for layer in layers.values()):
             log.warning(
-                "dask.annotate(resources=...) has no effect: it is for dask.distributed. Use "
+                "dask.annotate(resources=...) has no effect without a Client. Use "
                 "dask.annotate(ray_remote_args={'resources': ...})"
             )
 
+    def __bool__(self) -> bool:
+        return bool(self._by_key)
+
     def of(self, key: Key, node: Node) -> dict[str, Any]:
-        if not self._by_key:
-            return {}
         fused = (inner for _, args in calls_in(node.task) for part in args if type(part) is dict for inner in part)
         options: dict[str, Any] = {}
         for each in (*fused, key):
@@ -66,13 +83,32 @@ def _layered(graph: Any) -> Iterator[Any]:
             ahead += part.operands
 
 
-def _options(annotations: Mapping[str, Any], key: Key) -> dict[str, Any]:
-    priority = annotations.get("priority")
-    priority = priority(key) if callable(priority) else priority
-    options: dict[str, Any] = {"priority": float(priority)} if isinstance(priority, Real) and isfinite(priority) else {}
+def _block_bytes(collection: Mapping[str, Any]) -> float:
+    if "chunksize" not in collection or collection["dtype"] is None or collection["dtype"].hasobject:
+        return inf
+    size: float = prod(collection["chunksize"]) * collection["dtype"].itemsize
+    return size if isfinite(size) else inf
+
+
+def _options(annotations: Mapping[str, Any], key: Key, is_client: bool) -> dict[str, Any]:
+    def value_of(name: str) -> Any:
+        value = annotations.get(name)
+        return value(key) if callable(value) else value
+
+    options: dict[str, Any] = {}
+    if isinstance(priority := value_of("priority"), Real) and priority and isfinite(priority):
+        options["priority"] = float(priority)
+    if retries := value_of("retries"):
+        options["retries"] = max(0, operator.index(retries))
+    for name, amount in (value_of("resources") or {}).items() if is_client else ():
+        if name.upper() in RESOURCE_OPTIONS:
+            options[RESOURCE_OPTIONS[name.upper()]] = amount
+        else:
+            options.setdefault("resources", {})[name] = amount
+    if is_client and (workers := value_of("workers")) not in (None, []) and not value_of("allow_other_workers"):
+        options["label_selector"] = selector_of(workers)
     for name in NAMES:
-        given = annotations.get(name)
-        given = given(key) if callable(given) else given
+        given = value_of(name)
         if given is not None and not isinstance(given, Mapping):
             raise TypeError(f"dask.annotate({name}=...) takes a dict of task options, not {given!r:.80}")
         options.update(given or {})

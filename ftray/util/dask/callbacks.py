@@ -1,4 +1,4 @@
-"""Callbacks that observe Dask tasks as they run on ftray, under Ray's names.
+"""Callbacks that observe Dask tasks as they run on ftray: Dask's own, and further ones under Ray's names.
 
 Role: shell between the user's `RayDaskCallback` and the scheduler, which calls a `Hooks` at each step. Dask passes a
 scheduler only the callbacks that Dask defines, so the active ones are also tracked here.
@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, ClassVar, Self
 
-from dask.callbacks import Callback
+from dask.callbacks import Callback, unpack_callbacks
+from dask.diagnostics.progress import ProgressBar
 
 from ftray.api.objects import put
 from ftray.base.pickled_names import stable_name
@@ -124,6 +125,65 @@ def local_hooks() -> Iterator[Hooks | None]:
         yield Hooks(given) if given else None
     finally:
         active[:] = given
+
+
+class DaskCallbacks:
+    """Dask's callbacks and the state that they read. No state is kept if there are none."""
+
+    def __init__(self, callbacks: list[Any]) -> None:
+        self.dsk: Any = None
+        self.all = callbacks
+        self.state: dict[str, Any] = {}
+        self.started: list[Any] = []
+        if callbacks:
+            _, _, self.before, self.after, _ = unpack_callbacks(callbacks)
+
+    @property
+    def watch_tasks(self) -> bool:
+        """Whether one of them may expect to see each task of the graph."""
+        return not all(isinstance(getattr(each[0], "__self__", None), ProgressBar) for each in self.all)
+
+    def start(self, dsk: Any, graph: Mapping[Key, Node]) -> None:
+        self.dsk = dsk
+        if not self.all:
+            return
+        for each in self.all:
+            if each[0]:
+                each[0](self.dsk)
+            self.started.append(each)
+        graph = {key: node for key, node in graph.items() if not node.internal}
+        waiting = {key: set(node.needs) for key, node in graph.items() if node.run is not None}
+        self.state = {
+            "waiting": waiting,
+            "ready": [],
+            "running": set(),
+            "finished": set(),
+            "cache": {},
+            "released": set(),
+            "dependencies": {key: set(node.needs) for key, node in graph.items()},
+        }
+        for each in self.all:
+            if each[1]:
+                each[1](self.dsk, self.state)
+
+    def submitted(self, key: Key) -> None:
+        if self.all:
+            self.state["waiting"].pop(key, None)
+            self.state["running"].add(key)
+            for each in self.before:
+                each(key, self.dsk, self.state)
+
+    def finished(self, key: Key, ref: Any) -> None:
+        if self.all and key in self.state["running"]:
+            self.state["running"].discard(key)
+            self.state["finished"].add(key)
+            for each in self.after:
+                each(key, ref, self.dsk, self.state, None)
+
+    def end(self, failed: bool) -> None:
+        for each in self.started:
+            if each[4]:
+                each[4](self.dsk, self.state, failed)
 
 
 class Hooks:

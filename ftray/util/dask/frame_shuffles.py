@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from ftray.util.dask.graph import Key, Node, key_in, keys_in_list, layer_of, literal, outer_call, readers_in
+from ftray.util.dask.graph import Key, Node, key_in, keys_in_list, layer_of, literal, outer_call, package_of, readers_in
 from ftray.util.dask.shards import Shard, ShuffleStep, StoreAccess
 
 _SPLITS = "SimpleShuffle._shuffle_group"
@@ -58,8 +58,7 @@ def pack_shuffles(graph: dict[Key, Node], stages: list[list[Key]], wanted: Colle
 def _dask_function(node: Node) -> str:
     """The name of the function that a task calls, if that is Dask's."""
     function, _ = outer_call(node.task)
-    package = str(getattr(function, "__module__", "")).partition(".")[0]
-    return getattr(function, "__qualname__", "") if package in ("dask", "dask_expr") else ""
+    return getattr(function, "__qualname__", "") if package_of(function) in ("dask", "dask_expr") else ""
 
 
 def _takes_one_result(node: Node) -> bool:

@@ -3,29 +3,23 @@
 Role: one view of both. Up to 2024.11 a graph is a mapping of tuples, lists and literals. Later versions use `GraphNode`
 objects, and convert the old form to them. A `Node` gives an entry's kind (data, an alias or a task) and its
 dependencies.
-
-A reference that is a key's value is an ordinary result. A reference inside a node's arguments (from `persist`, in fused
-tasks, or from the user) is replaced by its value in the worker, as for any task argument.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 from dask.core import flatten, get_dependencies, istask
 
-from ftray.api.objects import get
 from ftray.owner.shell.objects.refs import ObjectRef
+from ftray.util.dask.programs import Program
 from ftray.util.dask.shards import ShuffleStep
 
-if TYPE_CHECKING:
-    from ftray.util.dask.fusion import Fused
-
 try:
-    from dask._task_spec import Alias, DataNode, GraphNode, Task, TaskRef, convert_legacy_graph
+    from dask._task_spec import Alias, DataNode, Task, TaskRef, convert_legacy_graph
 except ImportError:
     convert_legacy_graph = None
 
@@ -38,7 +32,7 @@ class Node:
     """One key of a graph: computed by `run(values by key)`, an alias of the key `target`, or constant `data`."""
 
     needs: tuple[Key, ...] = ()
-    run: Callable[[dict[Key, Any]], Any] | Fused | None = None
+    run: Any = None
     target: Key | None = None
     data: Any = None
     internal: bool = False
@@ -46,6 +40,23 @@ class Node:
     shuffle: ShuffleStep | None = None
     is_piece: bool = False
     """The task of the key that it needs returns its value too (`fusion.py`)."""
+    program: Program | None = None
+    """The compiled form of `run`."""
+    pieces: tuple[Key, ...] = ()
+    """The keys whose values the program returns after its own."""
+    in_program: bool = False
+    """Whether the task runs in the process that submits the graph (`writers.py`)."""
+    appends: bool = False
+
+    @property
+    def inputs(self) -> tuple[Key, ...]:
+        """The keys of its program's inputs."""
+        return self.needs if self.shuffle is None else (*self.shuffle.stores, *self.needs)
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether its value is in this process."""
+        return not self.needs and self.run is None and not isinstance(self.data, ObjectRef)
 
     @property
     def after(self) -> tuple[Key, ...]:
@@ -60,18 +71,39 @@ class Node:
         return self.run.task if isinstance(self.run, OldTask) else self.run
 
 
+Known = Callable[[Key], Node | None]
+"""Returns the node of a key that has a future."""
+
+
 def mapping_of(graph: Any) -> Mapping[Key, Any]:
     """Returns the graph as a mapping. Since 2025 Dask passes expressions."""
     return graph if isinstance(graph, Mapping) else graph.__dask_graph__()
 
 
-def nodes_of(graph: Mapping[Key, Any]) -> Callable[[Key], Node]:
-    """Returns a lookup function for a graph of either kind. The function raises KeyError."""
-    if convert_legacy_graph is not None:
-        converted = convert_legacy_graph(graph)
-        return lambda key: _new_node(converted[key])
-    plain = dict(graph)
-    return lambda key: _old_node(plain, plain[key])
+class MissingKeyError(KeyError):
+    def __init__(self, key: Key, whose: Key) -> None:
+        asks = "was asked for" if whose is None else f"is needed by {whose!r}"
+        super().__init__(f"the Dask graph has no key {key!r}, which {asks}")
+        self.key = key
+
+
+def needed_nodes(graph: Mapping[Key, Any], wanted: list[Key], known: Known, reuses: bool) -> dict[Key, Node]:
+    """The nodes that `wanted` needs. If it `reuses` futures, they replace the graph's tasks with the same keys."""
+    entries = dict(graph) if convert_legacy_graph is None else convert_legacy_graph(graph)
+    found: dict[Key, Node] = {}
+    ahead: list[tuple[Key, Key | None]] = [(key, None) for key in wanted]
+    while ahead:
+        key, whose = ahead.pop()
+        if key in found:
+            continue
+        node = known(key) if reuses or key not in entries else None
+        if node is None:
+            if key not in entries:
+                raise MissingKeyError(key, whose)
+            node = _new_node(entries[key]) if HAS_GRAPH_NODES else _old_node(entries, entries[key])
+        found[key] = node
+        ahead += [(need, key) for need in node.needs]
+    return found
 
 
 def order_of(graph: Mapping[Key, Node]) -> list[Key]:
@@ -81,17 +113,17 @@ def order_of(graph: Mapping[Key, Node]) -> list[Key]:
     """
     from dask.order import order
 
-    def nothing(*_: Any) -> None: ...
+    def task_of(key: Key) -> Key:
+        return graph[key].needs[0] if graph[key].is_piece else key
 
-    if convert_legacy_graph is not None:
-        plain: dict[Key, Any] = {
-            key: Task(key, nothing, *map(TaskRef, node.after)) if node.after else DataNode(key, None)
-            for key, node in graph.items()
-        }
-    else:
-        plain = {key: (nothing, *node.after) if node.after else None for key, node in graph.items()}
-    places = order(plain)
-    return sorted(graph, key=places.__getitem__)
+    def plain(key: Key, needs: set[Key]) -> Any:
+        if not HAS_GRAPH_NODES:
+            return (id, *needs) if needs else None
+        return Task(key, id, *map(TaskRef, needs)) if needs else DataNode(key, None)
+
+    tasks = {key: plain(key, set(map(task_of, node.after))) for key, node in graph.items() if not node.is_piece}
+    places = order(tasks)
+    return [each for key in sorted(tasks, key=places.__getitem__) for each in (key, *graph[key].pieces)]
 
 
 def readers_in(graph: Mapping[Key, Node]) -> dict[Key, list[Key]]:
@@ -105,6 +137,10 @@ def readers_in(graph: Mapping[Key, Node]) -> dict[Key, list[Key]]:
 
 def layer_of(key: Key) -> Key:
     return key[0] if type(key) is tuple and key else key
+
+
+def package_of(function: Any) -> str:
+    return str(getattr(function, "__module__", "")).partition(".")[0]
 
 
 def flat_keys(keys: Any) -> list[Key]:
@@ -175,6 +211,14 @@ def literal(argument: Any) -> Any:
     return argument.value if convert_legacy_graph is not None and isinstance(argument, DataNode) else argument
 
 
+def _sorted(keys: Collection[Any]) -> tuple[Key, ...]:
+    """The order of a set differs between processes, but a checkpoint needs the same program again."""
+    try:
+        return tuple(sorted(keys))
+    except TypeError:
+        return tuple(sorted(keys, key=str))
+
+
 # --- since 2024.12 --------------------------------------------------------------------------------------------------
 
 
@@ -184,38 +228,16 @@ def _new_node(node: Any) -> Node:
     if isinstance(node, Alias):
         (target,) = node.dependencies  # In Dask 2024.11, `node.target` is not a key.
         return Node((target,), target=target)
-    return Node(tuple(node.dependencies), node)
-
-
-def _swap_new(part: Any, swap: Callable[[Any], Any]) -> Any:
-    """Applies `swap` to the references in part of a node. Mutates the node, which is the worker's copy."""
-    if isinstance(part, ObjectRef):
-        return swap(part)
-    if isinstance(part, DataNode):
-        return DataNode(part.key, swap(part.value)) if isinstance(part.value, ObjectRef) else part
-    if isinstance(part, Task):
-        part.args = tuple(_swap_new(each, swap) for each in part.args)
-        part.kwargs = {name: _swap_new(each, swap) for name, each in part.kwargs.items()}
-    elif type(part) is dict and part and isinstance(next(iter(part.values())), GraphNode):  # fused tasks
-        return {key: _swap_new(each, swap) for key, each in part.items()}
-    return part
+    return Node(_sorted(node.dependencies), node)
 
 
 # --- before ---------------------------------------------------------------------------------------------------------
 
 
-class OldTask:
-    """Runs a tuple-style task."""
+class OldTask(NamedTuple):
+    """A task that consists of tuples."""
 
-    __slots__ = ("task",)
-
-    def __init__(self, task: Any) -> None:
-        self.task = task
-
-    def __call__(self, values: dict[Key, Any]) -> Any:
-        from dask.core import _execute_task
-
-        return _execute_task(self.task, values)
+    task: Any
 
 
 def _old_node(graph: Mapping[Key, Any], value: Any) -> Node:
@@ -224,7 +246,7 @@ def _old_node(graph: Mapping[Key, Any], value: Any) -> Node:
             return Node((value,), target=value)
     except TypeError:
         pass  # not hashable, so not a key
-    needs = tuple(get_dependencies(graph, task=value))
+    needs = _sorted(get_dependencies(graph, task=value))
     if not needs and not _has_tasks(value):
         return Node(data=value)
     return Node(needs, OldTask(value))
@@ -232,33 +254,3 @@ def _old_node(graph: Mapping[Key, Any], value: Any) -> Node:
 
 def _has_tasks(value: Any) -> bool:
     return istask(value) or (type(value) is list and any(map(_has_tasks, value)))
-
-
-def _swap_old(part: Any, swap: Callable[[Any], Any]) -> Any:
-    if isinstance(part, ObjectRef):
-        value = swap(part)
-        return (lambda: value,)  # A bare value could be mistaken for a key or a task.
-    if istask(part):
-        return (part[0], *(_swap_old(each, swap) for each in part[1:]))
-    return [_swap_old(each, swap) for each in part] if type(part) is list else part
-
-
-# --- in the worker --------------------------------------------------------------------------------------------------
-
-
-def resolved(run: Any) -> Any:
-    """A node's `run` with the references in its arguments replaced by their values."""
-    swap_in: Any = _swap_new
-    part = run
-    if isinstance(run, OldTask):
-        swap_in = _swap_old
-        part = run.task
-    elif convert_legacy_graph is None:
-        return run  # the plain function of an internal node
-    found: dict[ObjectRef[Any], Any] = {}
-    swap_in(part, lambda ref: found.setdefault(ref, ref))  # only collects them
-    if not found:
-        return run
-    found = dict(zip(found, get(list(found))))
-    part = swap_in(part, found.__getitem__)
-    return OldTask(part) if isinstance(run, OldTask) else part

@@ -184,8 +184,8 @@ def test_intermediate_results_are_freed_on_the_way(tmp_path: Path) -> None:
 def test_persisted_results_stay_in_the_cluster() -> None:
     bag = dask.bag.from_sequence(range(10), npartitions=2).map(inc)
     (kept,) = persist(bag)
-    parts = [value for value in dict(kept.dask).values() if isinstance(getattr(value, "value", value), ftray.ObjectRef)]
-    assert len(parts) == 2
+    assert [type(ref) for _, ref in dict(kept.dask).values()] == [ftray.ObjectRef] * 2
+    assert kept.sum().compute(scheduler="threads") == 55
     with enable_dask_on_ftray():
         assert kept.sum().compute() == 55
         assert kept.map(inc).compute() == list(range(2, 12))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import operator
+import pickle
 import random
 
 import numpy as np
@@ -14,39 +16,45 @@ pytest.importorskip("dask")
 import dask
 import dask.array as da
 from dask.callbacks import Callback
+from dask.core import flatten
 
 from ftray.util.dask import ftray_dask_get
 from ftray.util.dask.annotations import Annotations, _most
-from ftray.util.dask.fusion import Fused, fuse, may_fuse
-from ftray.util.dask.graph import nodes_of, order_of
-from ftray.util.dask.scheduler import _needed, run_fused, run_node
+from ftray.util.dask.compiler import Compiler
+from ftray.util.dask.fusion import fuse, may_fuse
+from ftray.util.dask.graph import needed_nodes, order_of
+from ftray.util.dask.programs import run_program
 
 SESSION = {"num_cpus": 2}
 pytestmark = pytest.mark.heavy
 
 
-def fused(dsk, wanted, cpus=2, apart=()):
-    graph = _needed(nodes_of(dsk), wanted)
-    fuse(graph, wanted, {key: key[0] in apart for key, node in graph.items() if may_fuse(key, node)}, cpus)
+def fused(dsk, wanted, cpus=2, apart=(), block_bytes=math.inf):
+    graph = needed_nodes(dsk, wanted, {}.get, False)
+    compiler = Compiler(graph, True, lambda *_: None)
+    for key, node in list(graph.items()):
+        if node.run is not None:
+            compiler.compile(key, node)
+    kinds = {key: key[0] in apart for key, node in graph.items() if may_fuse(key, node)}
+    fuse(graph, wanted, kinds, lambda: cpus, block_bytes)
     return graph
 
 
 def evaluate(graph):
+    """Passes values by pickle, as the store does."""
     values = {}
-    pieces = {}
     for key in order_of(graph):
         node = graph[key]
-        inputs = [values[need] for need in node.needs]
-        if node.is_piece:
-            values[key] = pieces.pop(key)
-        elif not isinstance(node.run, Fused):
-            values[key] = run_node(key, node.run, node.needs, *inputs)
-        elif node.run.pieces:
-            values[key], *made = run_fused(node.run, node.needs, *inputs)
-            pieces.update(zip(node.run.pieces, made, strict=True))
-        else:
-            values[key] = run_fused(node.run, node.needs, *inputs)
-    return values
+        if node.target is not None:
+            values[key] = values[node.target]
+        elif node.run is not None:
+            outputs = run_program(node.program, [pickle.loads(values[need]) for need in node.needs])
+            values.update(zip((key, *node.pieces), map(pickle.dumps, outputs), strict=True))
+    return {key: pickle.loads(value) for key, value in values.items()}
+
+
+def tasks_in(graph):
+    return [key for key, node in graph.items() if node.run is not None]
 
 
 def mix(*values):
@@ -78,7 +86,57 @@ def test_a_result_that_is_only_cut_is_returned_in_pieces():
     dsk = {("load", 0): (mix, 0), **{("cut", i): (operator.getitem, ("load", 0), i) for i in range(3)}}
     graph = fused(dsk, [("cut", i) for i in range(3)])
     assert [evaluate(graph)["cut", i] for i in range(3)] == mix(0)[:3]
-    assert all(graph["cut", i].is_piece for i in range(3))
+    assert len(tasks_in(graph)) == 1
+    assert ("load", 0) not in graph
+
+
+def test_the_edges_of_a_block_are_cut_by_its_own_task():
+    array = da.ones((40, 40), chunks=10).map_blocks(bump).map_overlap(bump, depth=1, boundary="none")
+    dsk = dict(array.dask)
+    graph = fused(dsk, list(flatten(array.__dask_keys__())))
+    assert len(tasks_in(graph)) == 2 * 16
+
+
+def bump(block):
+    block += 1
+    return block
+
+
+def test_a_block_that_is_changed_in_place_stays_as_it_was_for_its_other_readers():
+    dsk = {("load", 0): (np.zeros, 3), ("view", 0): (operator.getitem, ("load", 0), slice(None))}
+    dsk |= {("left", 0): (bump, ("view", 0)), ("right", 0): (bump, ("load", 0))}
+    dsk["join", 0] = (np.stack, [("left", 0), ("right", 0), ("load", 0)])
+    graph = fused(dsk, [("join", 0)], cpus=1)
+    assert len(graph) == 1
+    assert evaluate(graph)["join", 0][:, 0].tolist() == [1, 1, 0]
+
+
+def symmetric_sum(step=np.negative):
+    array = da.ones((60, 60), chunks=2).map_blocks(step)
+    total = (array + array.T).sum()
+    return dict(total.dask), total.__dask_keys__()
+
+
+def test_small_blocks_share_tasks():
+    dsk, wanted = symmetric_sum()
+    graph = fused(dsk, wanted, block_bytes=32)
+    assert 6 <= len(tasks_in(graph)) < len(tasks_in(fused(dsk, wanted))) / 10
+    assert evaluate(graph)[wanted[0]] == -2 * 60 * 60
+
+
+def test_large_blocks_and_the_users_code_do_not_share_tasks():
+    dsk, wanted = symmetric_sum()
+    assert len(tasks_in(fused(dsk, wanted, block_bytes=20 * 2**20))) == len(tasks_in(fused(dsk, wanted)))
+    dsk, wanted = symmetric_sum(bump)
+    assert len(tasks_in(fused(dsk, wanted, block_bytes=32))) > 30 * 30
+
+
+def test_a_narrow_graph_keeps_its_parallelism():
+    dsk = {("step0", i): (max, i, 0) for i in range(8)}
+    for layer in range(1, 200):
+        before = f"step{layer - 1}"
+        dsk |= {(f"step{layer}", i): (max, (before, i), (before, (i + 1) % 8)) for i in range(8)}
+    assert len(tasks_in(fused(dsk, [("step199", i) for i in range(8)], cpus=8, block_bytes=8))) == len(dsk)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -87,25 +145,31 @@ def test_random_graphs_keep_their_values(seed):
     for _ in range(50):
         dsk = {}
         lists = []
+        width_max = rng.choice((4, 60))
         for layer in "abcdef":
             cuts = bool(lists) and rng.random() < 0.3
             earlier = list(dsk)
             source = rng.choice(lists) if cuts else None
-            for i in range(rng.randint(1, 4)):
+            for i in range(rng.randint(1, width_max)):
                 pool = [key for key in earlier if key[1] == i or rng.random() < 0.1]
                 needs = rng.sample(pool, min(len(pool), rng.randint(0, 2)))
-                dsk[layer, i] = (operator.getitem, source, i) if cuts else (mix, i, *needs)
-                lists += [] if cuts else [(layer, i)]
-        wanted = rng.sample(list(dsk), 3)
-        values = evaluate(fused(dsk, wanted, cpus=rng.randint(1, 3)))
+                if cuts:
+                    dsk[layer, i] = (operator.getitem, source, i % 4)
+                elif needs and rng.random() < 0.1:
+                    dsk[layer, i] = needs[0]
+                else:
+                    dsk[layer, i] = (mix, i, *needs) if rng.random() < 0.3 else (list, [i, 1, 2, (repr, needs)])
+                    lists.append((layer, i))
+        wanted = rng.sample(list(dsk), len(dsk) // 3)
+        values = evaluate(fused(dsk, wanted, rng.randint(1, 3), rng.sample("abcdef", 2), rng.choice((8, math.inf))))
         assert tuple(values[key] for key in wanted) == dask.get(dsk, wanted)
 
 
 def test_the_priority_annotation_becomes_the_option():
     with dask.annotate(priority=lambda key: key[1] + 1):
         array = da.ones(2, chunks=1)
-    graph = _needed(nodes_of(dict(array.dask)), array.__dask_keys__())
-    annotations = Annotations(array.dask)
+    graph = needed_nodes(dict(array.dask), array.__dask_keys__(), {}.get, False)
+    annotations = Annotations(array.dask, False)
     assert [annotations.of(key, graph[key]) for key in array.__dask_keys__()] == [{"priority": 1}, {"priority": 2}]
 
 

@@ -1,4 +1,4 @@
-"""Dask shuffles on machines that share no disk."""
+"""Dask's shuffles and writers on machines that share no disk."""
 
 from __future__ import annotations
 
@@ -67,3 +67,42 @@ def test_a_disk_shuffle_keeps_all_rows_when_a_machine_is_lost_after_writing() ->
         program.go_on()
         assert "360" in program.read("rows:")
         program.end()
+
+
+WRITER = """
+import os
+import dask.array as da, dask.dataframe as dd, numpy as np, pandas as pd, zarr
+import ftray
+from ftray.util.dask import enable_dask_on_ftray
+
+ftray.init(address="auto")
+os.chdir("/tmp/out")
+values = np.arange(1.0, 601).reshape(60, 10)
+rows = da.from_array(values - 1, chunks=(1, 10)) + 1
+frame = dd.from_pandas(pd.DataFrame({"a": range(100)}), npartitions=10)
+with enable_dask_on_ftray():
+    rows.to_zarr("/tmp/out/array")
+    mapped = np.memmap("/tmp/out/mapped", values.dtype, "w+", shape=values.shape)
+    da.store(rows, mapped)
+    frame.to_parquet("parquet")
+    frame.to_csv("part-*.csv")
+    frame.to_csv("one.csv", single_file=True)
+assert np.array_equal(zarr.open("array")[:], values) and np.array_equal(mapped, values)
+for read in (dd.read_parquet("parquet"), dd.read_csv("part-*.csv"), dd.read_csv("one.csv")):
+    assert read.a.compute(scheduler="sync").tolist() == list(range(100))
+print("hidden:", [name for _, _, names in os.walk(".") for name in names if name.startswith(".ftray")], flush=True)
+"""
+
+
+@pytest.mark.parametrize("own_cpus", ["0", "1"])
+def test_writers_write_where_the_program_reads(own_cpus) -> None:
+    pytest.importorskip("zarr")
+    with network(2) as (here, there):
+        here.ftray("start", "--head", "--host", here.address, "--num-cpus", own_cpus)
+        there.ftray("start", "--address", f"{here.address}:6380", "--num-cpus", "2")
+        for machine in (here, there):
+            machine.run("mkdir", "/tmp/out")
+        program = here.program(WRITER)
+        assert program.read("hidden:") == "[]"
+        program.end()
+        assert not there.run("ls", "-A", "/tmp/out")

@@ -100,7 +100,7 @@ def test_the_locks_of_npm_name_no_registry(path: Path) -> None:
 
 
 OF_WHO_USES_THEM = {
-    "dask", "greenlet", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pandas", "pytest", "_pytest",
+    "dask", "distributed", "greenlet", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pandas", "pytest", "_pytest",
     "gevent", "grpc", "polars", "pyarrow", "torch",
 }  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""

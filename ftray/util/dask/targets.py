@@ -1,0 +1,144 @@
+"""Finds out which processes can write to a target.
+
+Role: shell. `survey` looks into a target as a pickler would. `Folders` asks the nodes whether they see a folder, with a
+marker file that exists until the computation ends.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from typing import Any
+
+from ftray.api.context import nodes
+from ftray.api.entry import get_core
+from ftray.api.objects import get, wait
+from ftray.api.remote_function import RemoteFunction
+from ftray.api.strategies import NodeAffinitySchedulingStrategy
+from ftray.base import system
+from ftray.base.origins import is_users_module
+from ftray.base.serialization.pickler import ValuePickler
+from ftray.exceptions import FtrayError
+from ftray.owner.shell.objects.refs import unreported
+
+PROBE_TIMEOUT_S = 30.0
+"""A node that has not answered by then counts as one that does not see the folder."""
+_IN_ONE_PROCESS = frozenset(("BytesIO", "KVStore", "MemoryFileSystem", "MemoryStore", "StringIO", "ZipStore"))
+"""The classes, besides arrays, whose copies do not share their writes."""
+
+
+@dataclass(slots=True)
+class Survey:
+    is_bound: bool = False
+    """Whether only the process that has the target can write to it."""
+    folders: set[str] = field(default_factory=set)
+    """The folders of the local files that it names."""
+
+
+class _Surveyor(ValuePickler):
+    def __init__(self) -> None:
+        super().__init__(io.BytesIO())
+        self.found = Survey()
+        self.has_url = False
+
+    def persistent_id(self, part: Any) -> Any:
+        if isinstance(part, str | PurePath):
+            path = os.fspath(part)
+            self.has_url |= "://" in path
+            is_absolute = os.path.isabs(path) and path != os.sep and (path.count(os.sep) > 1 or os.path.isdir(path))
+            if isinstance(part, PurePath) or is_absolute or os.path.isfile(path):
+                self.found.folders.add(path if os.path.isdir(path) else os.path.dirname(path) or os.curdir)
+            return None if part is path else 0
+        arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
+        if isinstance(part, (arrays, bytearray)) or type(part).__name__ in _IN_ONE_PROCESS:
+            self.found.is_bound = True
+            return 0
+        return None
+
+
+def survey(target: Any) -> Survey:
+    """An object of the user's class that names no file or URL is taken to keep its data itself."""
+    surveyor = _Surveyor()
+    found = surveyor.found
+    try:
+        surveyor.dump(target)
+    except Exception:
+        found.is_bound = True
+    found.folders = set(filter(os.path.isdir, found.folders))
+    found.is_bound |= is_users_module(type(target).__module__) and not (found.folders or surveyor.has_url)
+    return found
+
+
+def sees(markers: tuple[str, ...]) -> bool:
+    return all(map(os.path.exists, markers))
+
+
+def check_markers(markers: tuple[str, ...]) -> None:
+    """Runs before a write, which may be on a node that has joined since the others were asked."""
+    if not sees(markers):
+        raise FtrayError(
+            f"a Dask task was to write into {os.path.dirname(markers[0])!r}, but {system.hostname()} does not share "
+            "that folder with the program, so the task wrote nothing. Write to storage that all nodes share"
+        )
+
+
+@dataclass(slots=True, frozen=True)
+class Access:
+    """Who sees some folders."""
+
+    node_ids: tuple[str, ...] | None = None
+    """The nodes with CPUs that do. None: all nodes do."""
+    markers: tuple[str, ...] = ()
+
+
+class Folders:
+    """The answers for one computation, whose tasks have these options."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._environment = {name: options[name] for name in options.keys() & {"runtime_env"}}
+        self._known: dict[frozenset[str], Access] = {}
+        self._markers: list[str] = []
+
+    def access_to(self, folders: set[str]) -> Access:
+        key = frozenset(folders)
+        if key not in self._known:
+            self._known[key] = self._ask(sorted(folders)) if folders else Access()
+        return self._known[key]
+
+    def _ask(self, folders: list[str]) -> Access:
+        live = [node for node in nodes() if node["Alive"]]
+        if not get_core().is_client and not any(node["Endpoint"].startswith("tcp:") for node in live):
+            return Access()  # No other machine can join.
+        markers = tuple(filter(None, map(self._mark, folders)))
+        probe = RemoteFunction(sees, {**self._environment, "num_cpus": 0, "max_retries": 0})
+        asked = {}
+        for node in live:
+            there = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+            asked[unreported(probe.options(scheduling_strategy=there).remote(markers))] = node
+        seeing = []
+        for ref in wait(list(asked), num_returns=len(asked), timeout=PROBE_TIMEOUT_S)[0]:
+            with suppress(FtrayError):
+                seeing += [asked[ref]] if get(ref) else []
+        if len(seeing) == len(live):
+            return Access(None, markers)
+        return Access(tuple(node["NodeID"] for node in seeing if node["Resources"].get("CPU")))
+
+    def _mark(self, folder: str) -> str | None:
+        """None for a folder into which this process cannot write, and which is therefore not its target."""
+        marker = os.path.join(folder, f".ftray-{os.urandom(8).hex()}")
+        try:
+            open(marker, "x").close()
+        except OSError:
+            return None
+        self._markers.append(os.path.abspath(marker))
+        return marker
+
+    def close(self) -> None:
+        while self._markers:
+            with suppress(OSError):
+                os.remove(self._markers.pop())
