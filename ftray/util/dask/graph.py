@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from dask.core import flatten, get_dependencies, istask
 
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.dask.programs import Program
+from ftray.util.dask.programs import Program, fetch
 from ftray.util.dask.shards import ShuffleStep
 
 try:
@@ -211,6 +211,11 @@ def literal(argument: Any) -> Any:
     return argument.value if convert_legacy_graph is not None and isinstance(argument, DataNode) else argument
 
 
+def persisted(key: Key, ref: ObjectRef[Any]) -> Any:
+    """The entry for a persisted result."""
+    return Persisted(key, fetch, ref) if HAS_GRAPH_NODES else (fetch, ref)
+
+
 def _sorted(keys: Collection[Any]) -> tuple[Key, ...]:
     """The order of a set differs between processes, but a checkpoint needs the same program again."""
     try:
@@ -220,6 +225,17 @@ def _sorted(keys: Collection[Any]) -> tuple[Key, ...]:
 
 
 # --- since 2024.12 --------------------------------------------------------------------------------------------------
+
+
+if HAS_GRAPH_NODES:
+
+    class Persisted(Task):  # type: ignore[misc]
+        """Dask's own checks expect a value in a persisted graph, or something with a future's `result`."""
+
+        __slots__ = ()
+
+        def result(self) -> Any:
+            return self()
 
 
 def _new_node(node: Any) -> Node:

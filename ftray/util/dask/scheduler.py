@@ -39,9 +39,9 @@ from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import surrounding_options, task_options
 from ftray.util.dask.callbacks import DaskCallbacks, Hooks, local_hooks, run_around
-from ftray.util.dask.graph import Key, Known, Node, flat_keys, layer_of, nested, order_of
+from ftray.util.dask.graph import Key, Known, Node, flat_keys, layer_of, nested, order_of, persisted
 from ftray.util.dask.plan import Plan
-from ftray.util.dask.programs import Program, fetch, name_task, run_program
+from ftray.util.dask.programs import Program, name_task, run_program
 from ftray.util.dask.settings import Surrounding, applied, packed_settings
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.values import as_sent, reduce_constant
@@ -481,7 +481,7 @@ def _get_refs(dsk: Any, keys: Any, **options: Any) -> Any:
 def _persisted(run: Run, key: Key) -> Any:
     """Libraries for Ray, such as Ray Data, take bare references from the graph."""
     kept = run.kept(key)
-    return (fetch, kept) if isinstance(kept, ObjectRef) and "ray" not in sys.modules else kept
+    return persisted(key, kept) if isinstance(kept, ObjectRef) and "ray" not in sys.modules else kept
 
 
 def _persist_collections(collections: Any, optimize_graph: bool = True, **options: Any) -> Any:

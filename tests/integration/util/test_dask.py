@@ -28,6 +28,7 @@ from ftray.util.dask import (
     persist,
     ray_dask_get,
 )
+from ftray.util.dask.graph import calls_in
 
 SESSION = {"num_cpus": 3, "resources": {"widget": 1}, "_system_config": {"infeasible_timeout_ms": 100}}
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
@@ -184,7 +185,7 @@ def test_intermediate_results_are_freed_on_the_way(tmp_path: Path) -> None:
 def test_persisted_results_stay_in_the_cluster() -> None:
     bag = dask.bag.from_sequence(range(10), npartitions=2).map(inc)
     (kept,) = persist(bag)
-    assert [type(ref) for _, ref in dict(kept.dask).values()] == [ftray.ObjectRef] * 2
+    assert [type(next(calls_in(task))[1][0]) for task in dict(kept.dask).values()] == [ftray.ObjectRef] * 2
     assert kept.sum().compute(scheduler="threads") == 55
     with enable_dask_on_ftray():
         assert kept.sum().compute() == 55
