@@ -1,7 +1,7 @@
-"""Finds out which processes can write to a target.
+"""Finds out which processes can reach the target of a write, or the source of a read.
 
-Role: shell. `survey` looks into a target as a pickler would. `Folders` asks the nodes whether they see a folder, with a
-marker file that exists until the computation ends.
+Role: shell. `survey` looks into a target as a pickler would. `Folders` asks the nodes whether they see a folder. For a
+write it must be the program's own and no copy, so it gets a marker file until the computation ends.
 """
 
 from __future__ import annotations
@@ -36,6 +36,9 @@ _IN_ONE_PROCESS = frozenset(("BytesIO", "KVStore", "MemoryFileSystem", "MemorySt
 class Survey:
     is_bound: bool = False
     """Whether only the process that has the target can write to it."""
+    has_memory_files: bool = False
+    """Whether it has fsspec's file system in memory, whose pickle lacks the files."""
+    is_zarr: bool = False
     folders: set[str] = field(default_factory=set)
     """The folders of the local files that it names."""
 
@@ -54,6 +57,8 @@ class _Surveyor(ValuePickler):
             if isinstance(part, PurePath) or is_absolute or os.path.isfile(path):
                 self.found.folders.add(path if os.path.isdir(path) else os.path.dirname(path) or os.curdir)
             return None if part is path else 0
+        self.found.is_zarr |= str(type(part).__module__).startswith("zarr.")
+        self.found.has_memory_files |= type(part).__name__ == "MemoryFileSystem"
         arrays = getattr(sys.modules.get("numpy"), "ndarray", ())
         if isinstance(part, (arrays, bytearray)) or type(part).__name__ in _IN_ONE_PROCESS:
             self.found.is_bound = True
@@ -74,16 +79,16 @@ def survey(target: Any) -> Survey:
     return found
 
 
-def sees(markers: tuple[str, ...]) -> bool:
-    return all(map(os.path.exists, markers))
+def sees(paths: tuple[str, ...]) -> bool:
+    return all(map(os.path.exists, paths))
 
 
-def check_markers(markers: tuple[str, ...]) -> None:
-    """Runs before a write, which may be on a node that has joined since the others were asked."""
-    if not sees(markers):
+def check_paths(paths: tuple[str, ...]) -> None:
+    """Runs before a task, which may be on a node that has joined since the others were asked."""
+    if missing := [path for path in paths if not os.path.exists(path)]:
         raise FtrayError(
-            f"a Dask task was to write into {os.path.dirname(markers[0])!r}, but {system.hostname()} does not share "
-            "that folder with the program, so the task wrote nothing. Write to storage that all nodes share"
+            f"a Dask task has not run, because {system.hostname()} does not share the folder of {missing[0]!r} with "
+            "the program. Use storage that all nodes share"
         )
 
 
@@ -93,7 +98,8 @@ class Access:
 
     node_ids: tuple[str, ...] | None = None
     """The nodes with CPUs that do. None: all nodes do."""
-    markers: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    """What a further node must see."""
 
 
 class Folders:
@@ -101,31 +107,34 @@ class Folders:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._environment = {name: options[name] for name in options.keys() & {"runtime_env"}}
-        self._known: dict[frozenset[str], Access] = {}
+        self._known: dict[object, Access] = {}
         self._markers: list[str] = []
 
-    def access_to(self, folders: set[str]) -> Access:
-        key = frozenset(folders)
-        if key not in self._known:
-            self._known[key] = self._ask(sorted(folders)) if folders else Access()
-        return self._known[key]
+    def access_to(self, targets: list[Survey], sources: list[Survey]) -> Access:
+        if any(each.is_bound for each in targets) or any(each.has_memory_files for each in sources):
+            return Access(())
+        written = frozenset(folder for each in targets for folder in each.folders)
+        read = frozenset(folder for each in sources for folder in each.folders)
+        if (written, read) not in self._known:
+            self._known[written, read] = self._ask(sorted(written), sorted(read)) if written or read else Access()
+        return self._known[written, read]
 
-    def _ask(self, folders: list[str]) -> Access:
+    def _ask(self, written: list[str], read: list[str]) -> Access:
         live = [node for node in nodes() if node["Alive"]]
         if not get_core().is_client and not any(node["Endpoint"].startswith("tcp:") for node in live):
             return Access()  # No other machine can join.
-        markers = tuple(filter(None, map(self._mark, folders)))
+        paths = (*filter(None, map(self._mark, written)), *read)
         probe = RemoteFunction(sees, {**self._environment, "num_cpus": 0, "max_retries": 0})
         asked = {}
         for node in live:
             there = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-            asked[unreported(probe.options(scheduling_strategy=there).remote(markers))] = node
+            asked[unreported(probe.options(scheduling_strategy=there).remote(paths))] = node
         seeing = []
         for ref in wait(list(asked), num_returns=len(asked), timeout=PROBE_TIMEOUT_S)[0]:
             with suppress(FtrayError):
                 seeing += [asked[ref]] if get(ref) else []
         if len(seeing) == len(live):
-            return Access(None, markers)
+            return Access(None, paths)
         return Access(tuple(node["NodeID"] for node in seeing if node["Resources"].get("CPU")))
 
     def _mark(self, folder: str) -> str | None:

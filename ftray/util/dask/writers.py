@@ -11,6 +11,8 @@ cluster assumes that all workers share the program's files.
 
 A write that appends is never retried, since a part of it may have been done. A write with a rule of its own becomes a
 task of its own, so that the work before it still runs anywhere, and is retried.
+
+Reads of Zarr arrays are placed too, because Zarr takes a chunk that it cannot find for one of fill values.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from ftray.base.wire.placement import NODE_ID_LABELS
 from ftray.util.dask.compiler import Function, Slot
 from ftray.util.dask.graph import Key, Node
 from ftray.util.dask.programs import Call, Program, as_list, load_importable
-from ftray.util.dask.targets import Folders, Survey, check_markers, survey
+from ftray.util.dask.targets import Access, Folders, Survey, check_paths, survey
 
 APPENDED = (
     "The task appends to its target, so ftray has not run it again. The target may have a part of its rows: "
@@ -48,6 +50,7 @@ _TARGETS: dict[str, int | slice | str | None] = {
     "_pd_to_hdf": None,
 }
 """The writers of the libraries, and the argument that is their target. None: only one process may open the file."""
+_READERS = ("getter", "getter_nofancy", "getter_inline")
 _STORES = ("load_store_chunk", "store_chunk")
 _LISTS = ("_identity_cast", "to_container", "as_list")
 
@@ -66,13 +69,16 @@ class Writers:
     def __init__(self, graph: dict[Key, Node]) -> None:
         self._graph = graph
         self._writes: dict[Key, list[_Write]] = {}
+        self._reads: dict[Key, list[Any]] = {}
         self._latest_list: list[Any] = []
         self._surveys: dict[int, Survey] = {}
 
     def on_call(self, key: Key, number: int, function: Function, operands: list[Any], names: tuple[str, ...]) -> None:
         """Notes a compiled call of a library's function."""
         name = function.name
-        if name in _LISTS:
+        if name in _READERS:
+            self._reads.setdefault(key, []).append(operands[0])
+        elif name in _LISTS:
             self._latest_list = operands
         elif name in ("apply", "_extra_deps") and getattr(operands[0], "__module__", "").startswith("dask."):
             inner = getattr(operands[0], "__name__", "")
@@ -92,34 +98,48 @@ class Writers:
     def place(self, folders: Folders, options: dict[Key, dict[str, Any]]) -> None:
         """Changes the graph, and the options of its keys."""
         shared: dict[Any, dict[str, Any]] = {}
-        for key, writes in self._writes.items():
-            node = self._graph[key]
-            surveys = [self._survey(node, write) for write in writes]
-            is_bound = any(each.is_bound for each in surveys)
-            access = folders.access_to(set() if is_bound else set().union(*(each.folders for each in surveys)))
-            node.appends = any(write.appends for write in writes)
-            node.in_program = is_bound or access.node_ids == ()
-            if node.in_program or node.appends or access.node_ids:
-                if (head := _split(self._graph, key, writes[0].number)) is not None and key in options:
-                    options[head] = options[key]
-                rules = _rules(node.appends, access.node_ids)
-                options[key] = shared.setdefault(repr(rules), rules)
-            if access.markers:
-                _check_first(node, access.markers)
 
-    def _survey(self, node: Node, write: _Write) -> Survey:
-        target = write.target
-        if type(target) is Slot:
-            source = self._graph[_key_of(node, target)] if target < 0 else None
-            if source is None or not source.is_constant:
-                _check_when_known(node, write)
-                return Survey()
-            target = source.data
+        def apply(key: Key, access: Access) -> None:
+            node = self._graph[key]
+            node.in_program = access.node_ids == ()
+            if node.appends or access.node_ids:
+                rules = options.get(key, {}) | _rules(node.appends, access.node_ids)
+                options[key] = shared.setdefault(repr(rules), rules)
+            if access.paths:
+                _check_first(node, access.paths)
+
+        for key in self._writes | self._reads:
+            node = self._graph[key]
+            writes = self._writes.get(key, [])
+            targets = [self._survey_target(node, write) for write in writes]
+            sources = [each for read in self._reads.get(key, ()) if (each := self._survey(node, read)) and each.is_zarr]
+            node.appends = any(write.appends for write in writes)
+            has_rule = node.appends or folders.access_to(targets, []).node_ids is not None
+            if has_rule and (head := _split(self._graph, key, writes[0].number)) is not None:
+                if key in options:
+                    options[head] = options.pop(key)
+                apply(head, folders.access_to([], sources))
+                sources = []
+            apply(key, folders.access_to(targets, sources))
+
+    def _survey_target(self, node: Node, write: _Write) -> Survey:
         if _TARGETS[write.name] is None:
             return Survey(is_bound=True)
-        if id(target) not in self._surveys:
-            self._surveys[id(target)] = survey(_with_paths(write.name, target))
-        return self._surveys[id(target)]
+        found = self._survey(node, write.target, write.name)
+        if found is None:
+            _check_when_known(node, write)
+        return found or Survey()
+
+    def _survey(self, node: Node, operand: Any, writer: str = "") -> Survey | None:
+        """None if another task computes the operand."""
+        if type(operand) is Slot:
+            source = self._graph[_key_of(node, operand)] if operand < 0 else None
+            if source is None or not source.is_constant:
+                return None
+            operand = source.data
+        if id(operand) not in self._surveys:
+            self._surveys[id(operand)] = survey(_with_paths(writer, operand))
+        return self._surveys[id(operand)]
 
 
 def _with_paths(name: str, target: Any) -> Any:
@@ -195,11 +215,11 @@ def _all_inputs(count: int) -> tuple[tuple[int, int], ...]:
     return tuple((number, -1 - number) for number in range(count))
 
 
-def _check_first(node: Node, markers: tuple[str, ...]) -> None:
+def _check_first(node: Node, paths: tuple[str, ...]) -> None:
     program = _program_of(node)
     count = len(node.inputs)
-    calls: list[Call] = [(check_markers, (markers,), (), ()), (program, (None,) * count, _all_inputs(count), ())]
-    node.program = program[0], calls, (1,), 0
+    calls: list[Call] = [(check_paths, (paths,), (), ()), (program, (None,) * count, _all_inputs(count), ())]
+    node.program = program[0], calls, (1,), len(calls) if program[3] else 0
 
 
 def _check_when_known(node: Node, write: _Write) -> None:

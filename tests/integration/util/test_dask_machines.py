@@ -82,6 +82,10 @@ rows = da.from_array(values - 1, chunks=(1, 10)) + 1
 frame = dd.from_pandas(pd.DataFrame({"a": range(100)}), npartitions=10)
 with enable_dask_on_ftray():
     rows.to_zarr("/tmp/out/array")
+    assert da.from_zarr("/tmp/out/array").sum().compute() == values.sum()
+    copy = np.zeros_like(values)
+    da.store(da.from_zarr("/tmp/out/array", inline_array=True), copy)
+    assert np.array_equal(copy, values)
     mapped = np.memmap("/tmp/out/mapped", values.dtype, "w+", shape=values.shape)
     da.store(rows, mapped)
     frame.to_parquet("parquet")

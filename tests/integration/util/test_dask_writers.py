@@ -46,6 +46,12 @@ def test_a_zarr_array_in_memory():
     assert np.array_equal(target[:], VALUES)
 
 
+def test_a_zarr_array_in_a_file_system_in_memory_is_read_whole(tmp_path):
+    pytest.importorskip("zarr")
+    rows().to_zarr(f"memory://{tmp_path}")
+    assert np.array_equal(da.from_zarr(f"memory://{tmp_path}").compute(), VALUES)
+
+
 def test_an_array_in_memory_and_the_stored_result():
     target = np.zeros_like(VALUES)
     stored = da.store(rows(), target, return_stored=True)
