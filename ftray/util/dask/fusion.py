@@ -9,7 +9,8 @@ A *group* is the steps that run as one task. It returns those of their values th
 Rules, in this order:
 1. A step joins its readers if they are all in one group, and no parallelism is lost: it is their only input, or they
    are steps of one partition and there are enough partitions for all CPUs.
-2. A step that only cuts a piece from its input joins that input.
+2. A step that only cuts a piece from its input joins that input. This rule comes first for a value that one layer cuts
+   up, and nothing else reads.
 3. If all blocks are small, groups without the user's code are joined into *batches*. A batch depends only on groups of
    lower *levels*, so no path has more batches than the graph's longest path has groups. The size of batches keeps such
    a path below a fraction of each CPU's share of the work.
@@ -65,7 +66,7 @@ def fuse(
     readers = readers_in(graph)
     inner = {key: kind for key, kind in kinds.items() if not ((shuffle := graph[key].shuffle) and shuffle.writes)}
     cutters = {key for key, kind in inner.items() if _cuts(graph[key]) and inner.get(graph[key].needs[0]) == kind}
-    pieces = {piece for each in readers.values() if len(each) > 1 and cutters.issuperset(each) for piece in each}
+    pieces = {piece for each in readers.values() if cutters.issuperset(each) and _are_alike(each) for piece in each}
     joinable = [key for key in order if key in inner and key not in wanted and key not in pieces]
     group_of = _join_readers(graph, readers, joinable, kinds, cpus)
     for key in filter(cutters.difference(group_of, group_of.values()).__contains__, order):
@@ -200,6 +201,10 @@ def _replace(graph: dict[Key, Node], members: list[Key], outputs: list[Key]) -> 
     node.program = last, calls, tuple(slots[key] for key in (last, *pieces)), user_calls_end
     graph[last] = node
     graph.update((key, Node((last,), is_piece=True)) for key in pieces)
+
+
+def _are_alike(keys: Sequence[Key]) -> bool:
+    return len(keys) > 1 and len(set(map(layer_of, keys))) == 1
 
 
 def _is_inside(readers: Sequence[Key], group: set[Key]) -> bool:

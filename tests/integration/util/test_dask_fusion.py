@@ -90,6 +90,12 @@ def test_a_result_that_is_only_cut_is_returned_in_pieces():
     assert ("load", 0) not in graph
 
 
+def test_the_columns_of_a_partition_stay_with_the_steps_that_read_them():
+    dsk = {("load", 0): (mix, 0), ("join", 0): (mix, ("left", 0), ("right", 0))}
+    dsk |= {(name, 0): (operator.getitem, ("load", 0), number) for number, name in enumerate(["left", "right"])}
+    assert len(fused(dsk, [("join", 0)], cpus=1)) == 1
+
+
 def test_the_edges_of_a_block_are_cut_by_its_own_task():
     array = da.ones((40, 40), chunks=10).map_blocks(bump).map_overlap(bump, depth=1, boundary="none")
     dsk = dict(array.dask)
