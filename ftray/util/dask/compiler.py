@@ -33,6 +33,8 @@ _LIBRARIES = frozenset(("builtins", "_operator", "cytoolz", "dask", "dask_expr",
 """The packages of which the collections build their graphs. Their functions leave blocks as they are."""
 _FOR_EACH_ITEM = frozenset(("map_chunk", "starmap_chunk", "filter", "remove"))
 """The library functions that apply their first argument to each item of a partition."""
+_IN_PLACE = frozenset(("copy", "inplace", "out", "overwrite_input"))
+"""The keywords with which a library function may change a block too."""
 _FUNCTION_KINDS = (FunctionType, BuiltinFunctionType, type, partial)
 _P2P = (
     "Dask's 'p2p' method needs the scheduler process of dask.distributed, which ftray does not have. Use the method "
@@ -179,6 +181,7 @@ class Compiler:
         function = self._describe(value)
         if function.name in _FOR_EACH_ITEM and callable(operands[0]) and not self._describe(operands[0]).name:
             operands[0] = self._emit(for_each_item, [operands[0]])
+        self._has_user_code |= not _IN_PLACE.isdisjoint(names)
         given = operands[:]
         holes = []
         for position, operand in enumerate(given):
@@ -222,6 +225,8 @@ def _library_name(value: Any) -> str:
     """The name of a function of `_LIBRARIES`, or else an empty string. Raises NotImplementedError."""
     inner: Sequence[Any] = ()
     while type(value) is partial:
+        if not _IN_PLACE.isdisjoint(value.keywords):
+            return ""
         inner = [*inner, *value.args, *value.keywords.values()]
         value = value.func
     if str(getattr(value, "__module__", "")).startswith("distributed.shuffle"):

@@ -40,6 +40,7 @@ from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import surrounding_options, task_options
 from ftray.util.dask.callbacks import DaskCallbacks, Hooks, local_hooks, run_around
 from ftray.util.dask.graph import Key, Known, Node, flat_keys, layer_of, nested, order_of, persisted
+from ftray.util.dask.heap import keep_freed_memory
 from ftray.util.dask.plan import Plan
 from ftray.util.dask.programs import Program, name_task, run_program
 from ftray.util.dask.settings import Surrounding, applied, packed_settings
@@ -127,6 +128,8 @@ def _known_futures() -> Known:
 def run_node(task: Task, settings: bytes | None, /, *values: Any, run: Any = run_program) -> Any:
     """Runs a task on the values of its dependencies and its input shards. Pieces or shards follow the result."""
     program, retries, shuffle = task
+    if settings is not None:  # In local mode, the process is the program's.
+        keep_freed_memory()
     inputs = list(map(writable, values))
     if shuffle is not None:
         count = len(values) - len(shuffle.inputs())

@@ -54,6 +54,13 @@ def test_a_block_that_is_changed_in_place_stays_as_it_was_for_others(fuses, chun
             assert (bumped, same) == (4 * chunk, 0)
 
 
+def test_a_library_function_that_is_asked_to_change_a_block_in_place_gets_its_own():
+    missing = da.zeros(400, chunks=2) * np.nan
+    filled = missing.map_blocks(np.nan_to_num, copy=False)
+    assert dask.compute(da.isnan(filled).sum(), da.isnan(missing[::-1]).sum()) == (0, 400)
+    assert da.isnan(filled + missing).all().compute(optimize_graph=False)
+
+
 def test_a_persisted_value_is_a_value_in_each_place_of_a_task():
     (flag,) = persist(dask.delayed(bool)(0))
     call = dask.delayed(lambda a, b, c: (a, b, c))(flag, [flag], c={"k": flag})
