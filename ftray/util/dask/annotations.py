@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import operator
 from collections.abc import Iterator, Mapping
+from functools import reduce
 from math import inf, isfinite, prod
 from numbers import Real
 from typing import Any
@@ -49,10 +50,12 @@ class Annotations:
         self.block_bytes = max(map(_block_bytes, known), default=inf)
         """The size of the largest block of the graph's arrays. It is infinite if one is unknown."""
         layers = {name: layer for name, layer in all_layers.items() if layer.annotations}
-        for layer in layers.values():
+        for layer_name, layer in layers.items():
             if any(name in layer.annotations for name in (*NAMES, *CLIENT_NAMES, "priority", "retries")):
                 keys = layer.get_output_keys()
                 self._by_key.update((key, _options(layer.annotations, key, is_client)) for key in keys)
+                # The steps of a fused blockwise layer have the names of their layers, with a suffix.
+                self._by_key[layer_name] = reduce(_most, map(self._by_key.__getitem__, keys), {})
         if not is_client and any("resources" in layer.annotations for layer in layers.values()):
             log.warning(
                 "dask.annotate(resources=...) has no effect without a Client. Use "
@@ -66,7 +69,8 @@ class Annotations:
         fused = (inner for _, args in calls_in(node.task) for part in args if type(part) is dict for inner in part)
         options: dict[str, Any] = {}
         for each in (*fused, key):
-            options = _most(options, self._by_key.get(each, {}))
+            layer_name = each.partition("_.")[0] if type(each) is str else None
+            options = _most(options, self._by_key.get(each) or self._by_key.get(layer_name, {}))
         return options
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -20,6 +21,7 @@ import distributed
 from dask.core import validate_key
 from distributed.client import Future, FutureCancelledError, _global_clients
 from distributed.scheduler import KilledWorker
+from distributed.versions import error_message, get_versions
 
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
@@ -37,10 +39,12 @@ from ftray.util.dask.cluster import LocalCluster
 from ftray.util.dask.futures import Entry, Results, known_node
 from ftray.util.dask.graph import Key, MissingKeyError
 from ftray.util.dask.plan import Plan
+from ftray.util.dask.programs import NOTE
 from ftray.util.dask.scheduler import Run, compute, program_settings
 from ftray.util.dask.settings import Surrounding
 from ftray.util.dask.workers import SCHEDULER_ADDRESS, nodes_of
 from ftray.util.dask.workers import workers as all_workers
+from ftray.util.dask.writers import APPENDED
 
 _CLIENT_OPTIONS = ("loop", "timeout", "set_as_default", "asynchronous", "name")
 _LOST = "lost dependencies"
@@ -108,8 +112,15 @@ class Client(distributed.Client):  # type: ignore[misc]
         self._handle_restart()
 
     async def _wait_for_workers(self, n_workers: int, timeout: Any = None) -> None:
-        if not self._cluster.is_local:  # A local session does not grow.
+        if n_workers > self._cluster.pretended_size:
             await super()._wait_for_workers(n_workers, timeout)
+
+    async def _get_versions(self, check: bool = False, packages: Any = None) -> dict[str, Any]:
+        own = get_versions(packages)
+        workers = await self._run(get_versions, packages)
+        if check and (warning := error_message(own, workers, own)["warning"]):
+            warnings.warn(warning, stacklevel=1)
+        return {"scheduler": own, "workers": workers, "client": own}
 
     def __repr__(self) -> str:
         return f"<Client on ftray: workers={len(all_workers()) if self.status == 'running' else 0}>"
@@ -125,11 +136,11 @@ class Client(distributed.Client):  # type: ignore[misc]
             return super().get(dsk, keys, *args, **options)
         self._check_running(options.get("actors"))
         try:
-            return compute(dsk, keys, options, surrounding=self._surrounding())
+            return _as_lists(keys, compute(dsk, keys, options, surrounding=self._surrounding()))
         except MissingKeyError as error:
             raise FutureCancelledError(error.key, _LOST, str(error)) from None
         except WorkerCrashedError as error:
-            raise _as_dasks(error, None) from error
+            raise _as_dasks(error, error.__notes__[0].removeprefix(NOTE))  # noqa: B904
 
     def _graph_to_futures(
         self, expr: Any, keys: Any, span_metadata: Any = None, user_priority: float = 0, **options: Any
@@ -259,8 +270,13 @@ def _weakly(method: Any) -> Callable[..., None]:
     return lambda *args: (weak() or (lambda *_: None))(*args)
 
 
+def _as_lists(keys: Any, values: Any) -> Any:
+    return list(map(_as_lists, keys, values)) if isinstance(keys, list) else values
+
+
 def _as_dasks(error: BaseException, key: Key) -> BaseException:
-    if not isinstance(error, WorkerCrashedError):
+    """`KilledWorker` says that all retries are spent, so it does not fit an append."""
+    if not isinstance(error, WorkerCrashedError) or APPENDED in error.__notes__:
         return error
     retries = get_core().runtime.config.task_max_retries
     killed: BaseException = KilledWorker(key, SimpleNamespace(address="a worker of ftray"), retries)

@@ -2,7 +2,8 @@
 
 Role: shell, in workers. A worker also runs other tasks, so `distributed` sees all this only during the client's own.
 
-Rule: ftray starts workers at any time. So each process makes the earlier calls of `Client.run` before its first task.
+Rule: ftray starts workers at any time. So each process makes the earlier calls of `Client.run` before its first task,
+as far as they stay inside it (`replays.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import logging
 import os
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, cached_property
 from itertools import count
@@ -31,6 +32,7 @@ from ftray.base.serialization.codec import deserialize
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.util import dask as on_ftray
 from ftray.util.dask import locks
+from ftray.util.dask.replays import OutsideEffect, confined
 from ftray.util.dask.workers import worker_address
 
 MEET_TIMEOUT_S = 5.0
@@ -119,19 +121,29 @@ class Worker:
 
     handle_stimulus = log_event
 
-    def make_call(self, setup: Setup) -> Any:
+    def load_call(self, setup: Setup) -> Callable[[], Any]:
         self._made_calls.add(setup.call_id)
         function, args, kwargs = deserialize(get(setup.call))
-        result = function(*args, **kwargs, **({"dask_worker": self} if has_keyword(function, "dask_worker") else {}))
-        return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+        def call() -> Any:
+            own = {"dask_worker": self} if has_keyword(function, "dask_worker") else {}
+            result = function(*args, **kwargs, **own)
+            return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+        return call
 
     def catch_up(self, setups: tuple[Setup, ...]) -> None:
         for setup in setups:
             if setup.call_id not in self._made_calls and (setup.node_ids is None or self._node_id in setup.node_ids):
+                what = f"worker {self.name} has started after a Client.run, and has repeated its function only"
                 try:
-                    self.make_call(setup)
+                    call = self.load_call(setup)
+                    with confined():
+                        call()
+                except OutsideEffect as effect:
+                    log.warning("%s up to the first effect outside the process: %s", what, effect)
                 except Exception as error:
-                    log.warning("a function of an earlier Client.run has failed in a further worker: %r", error)
+                    log.warning("%s up to an error: %r", what, error)
 
 
 worker_of = cache(Worker)
@@ -172,6 +184,6 @@ def run_setup(in_task: InTask, setup: Setup, meeting: str, size: int) -> tuple[s
         if setup.call_id in worker._made_calls:
             return None
         try:
-            return worker.address, (worker.make_call(setup), None)
+            return worker.address, (worker.load_call(setup)(), None)
         except Exception as error:
             return worker.address, (None, error)

@@ -42,6 +42,8 @@ class LocalCluster:
     ) -> None:
         self.status = Status.running
         self.is_local = not (address or any(map(os.environ.get, CLUSTER_VARIABLES)))
+        self.pretended_size = 0
+        """What a local session was asked to grow to. `wait_for_workers` does not wait for that."""
         if _open or not ftray.is_initialized():
             node = _node_options(n_workers, threads_per_worker, resources or {}) if self.is_local else {}
             if not ftray.is_initialized():
@@ -64,13 +66,16 @@ class LocalCluster:
 
     def scale(self, n: int) -> None:
         """Asks an autoscaler for `n` CPUs. A session without one keeps its size."""
-        if not self.is_local:
+        if self.is_local:
+            self.pretended_size = n
+        else:
             from ftray.api.resource_requests import request_resources
 
             request_resources(num_cpus=n)
 
     def adapt(self, **limits: Any) -> None:
         """Ignores the `limits`. An autoscaler follows the demand anyway, and another session keeps its size."""
+        self.pretended_size = limits.get("minimum", 0) if self.is_local else 0
 
     def close(self) -> None:
         """Ends the session, if a cluster has started it and no other one uses it."""

@@ -149,6 +149,11 @@ class Compiler:
         operand_of: Callable[[Any, Mapping[Key, Any]], Any],
     ) -> Any:
         """Adds the tasks of an inner graph, each after those that it needs. A chain may be too long for recursion."""
+        blocks = {key: each for key, each in scope.items() if type(each) is not Slot and hasattr(each, "shape")}
+        for block in {id(each): each for each in blocks.values()}.values():
+            keys = [key for key, each in blocks.items() if each is block]
+            if _count_reads(tasks, keys, needs_of) > 1:
+                scope.update(dict.fromkeys(keys, self._constant(block)))
         ahead = [result]
         while ahead:
             key = ahead[-1]
@@ -158,8 +163,8 @@ class Compiler:
                     ahead += sorted(missing, key=str) if len(missing) > 1 else missing
                     continue
                 operand = operand_of(tasks[key], scope)
-                if type(operand) is not Slot and sum(key in needs_of(tasks, each) for each in tasks) > 1:
-                    operand = self._constant(operand)  # Its readers may need copies.
+                if type(operand) is not Slot and _count_reads(tasks, [key], needs_of) > 1:
+                    operand = self._constant(operand)
                 scope[key] = operand
             ahead.pop()
         return scope[result]
@@ -215,6 +220,11 @@ class Compiler:
                 _pickle(known)
         self._has_user_code |= not known.name
         return known
+
+
+def _count_reads(tasks: Mapping[Key, Any], keys: list[Key], needs_of: Callable[[Any, Key], Iterable[Key]]) -> int:
+    """A constant that is read twice needs a slot, so that its readers can get copies."""
+    return sum(key in needs_of(tasks, reader) for reader in tasks for key in keys)
 
 
 def _needs_of_node(tasks: Mapping[Key, Any], key: Key) -> Iterable[Key]:

@@ -39,6 +39,7 @@ class _Computation:
     unfinished: dict[bytes, ObjectRef[Any]] = field(default_factory=dict)
     inputs: list[_Computation] = field(default_factory=list)
     users: int = 0
+    appends: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +71,7 @@ class Results:
         with self._lock:
             inputs = {entry.computation for key in run.graph if (entry := self.entries.get(key)) is not None}
             computation = _Computation(run.plan.close, inputs=list(inputs), users=1)
+            computation.appends = any(node.appends for node in run.graph.values())
             for each in inputs:
                 each.users += 1
         try:
@@ -159,7 +161,7 @@ class Results:
                     self._on_ended(object_id, ended)
                 is_last = not self._awaited
                 self._is_watching = not is_last
-            self._report([(key, entry, self._error_of(key, entry.value)) for key, entry in ended])
+            self._report([(key, entry, self._error_of(key, entry)) for key, entry in ended])
             if is_last:
                 return
 
@@ -173,11 +175,12 @@ class Results:
                 whose.users += 1
                 self._drop(whose)
 
-    def _error_of(self, key: Key, ref: ObjectRef[Any]) -> BaseException | None:
+    def _error_of(self, key: Key, entry: Entry) -> BaseException | None:
         if self._core.runtime.closed:
             return TaskCancelledError()
-        entry = self._core.runtime.entries.get(ref._id)
-        return error_of(ref, key) if entry is not None and entry.state is FAILED else None
+        known = self._core.runtime.entries.get(entry.value._id)
+        is_failed = known is not None and known.state is FAILED
+        return error_of(entry.value, key, entry.computation.appends) if is_failed else None
 
 
 _tables: weakref.WeakSet[Results] = weakref.WeakSet()

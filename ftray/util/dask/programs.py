@@ -25,6 +25,7 @@ from dask.base import tokenize
 from msgspec import Struct
 
 from ftray.base.serialization.codec import deserialize
+from ftray.base.serialization.pickler import is_ndarray
 from ftray.base.serialization.reductions import SCALARS
 from ftray.owner.shell.runtime.user_calls import each_separately, run_separately
 
@@ -52,8 +53,12 @@ def run_program(program: Program, inputs: Sequence[Any]) -> list[Any]:
         for number, (function, constants, holes, names) in enumerate(calls):
             args = list(constants)
             for position, slot in holes:
-                is_shared = number < user_calls_end and last_reader[slot] != number
-                args[position] = _own_copy(values[slot]) if is_shared else values[slot]
+                value = values[slot]
+                if number < user_calls_end:
+                    is_twice = type(function) is tuple and any(each is value for each in args)
+                    if is_twice or last_reader[slot] != number or _is_broadcast(value):
+                        value = own_copy(value)
+                args[position] = value
             for _, slot in holes:
                 if last_reader[slot] == number:
                     values[slot] = None
@@ -82,7 +87,12 @@ def name_task(error: BaseException, key: Hashable) -> None:
         error.add_note(f"{NOTE}{key!r}")
 
 
-def _own_copy(value: Any) -> Any:
+def _is_broadcast(value: Any) -> bool:
+    """Dask's `ones` and `zeros` give such read-only blocks."""
+    return is_ndarray(type(value)) and not value.flags.writeable and 0 in value.strides
+
+
+def own_copy(value: Any) -> Any:
     if type(value) in SCALARS or callable(value) or isinstance(value, Iterator):
         return value
     return copy.copy(value) if type(value).__name__ in ("ndarray", "DataFrame", "Series") else copy.deepcopy(value)

@@ -42,7 +42,7 @@ from ftray.util.dask.callbacks import DaskCallbacks, Hooks, local_hooks, run_aro
 from ftray.util.dask.graph import Key, Known, Node, flat_keys, layer_of, nested, order_of, persisted
 from ftray.util.dask.heap import keep_freed_memory
 from ftray.util.dask.plan import Plan
-from ftray.util.dask.programs import Program, name_task, run_program
+from ftray.util.dask.programs import Program, name_task, own_copy, run_program
 from ftray.util.dask.settings import Surrounding, applied, packed_settings
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.values import as_sent, reduce_constant
@@ -56,6 +56,11 @@ SETTINGS_BYTES_MAX = 4096
 """Larger settings are stored once, and not sent with each task."""
 RECHUNK_THRESHOLD = 64
 """Dask rechunks in one pass up to this many pieces for each block. A piece costs little here, and a pass may spill."""
+
+MIXED = (
+    "a task gave another result when it ran again after a loss, but a part of the Dask computation had been written "
+    "already, and would not fit the rest. Write the target anew. To avoid this, give random steps a seed"
+)
 
 Task = tuple[Program, int, ShuffleStep | None]
 """A program, how often it is retried after an exception, and its part in shuffles."""
@@ -138,7 +143,7 @@ def run_node(task: Task, settings: bytes | None, /, *values: Any, run: Any = run
     with applied(settings, program[0]):
         while True:
             try:
-                outputs = run(program, inputs)
+                outputs = run(program, list(map(own_copy, inputs)) if retries and not shuffle else inputs)
                 break
             except Exception:
                 if not retries:
@@ -179,7 +184,11 @@ def _exports_of(function: Any) -> dict[Any, Any]:
     return {}
 
 
-def error_of(ref: ObjectRef[Any], key: Key) -> BaseException:
+def _changed_results() -> int:
+    return get_core().task_manager.history.changed_results
+
+
+def error_of(ref: ObjectRef[Any], key: Key, may_append: bool) -> BaseException:
     """The error of a failed result, as its task has raised it."""
     raised: BaseException
     try:
@@ -190,6 +199,8 @@ def error_of(ref: ObjectRef[Any], key: Key) -> BaseException:
     except FtrayError as error:
         raised = error
     name_task(raised, key)
+    if may_append and isinstance(raised, FtrayError) and APPENDED not in raised.__notes__:
+        raised.add_note(APPENDED)
     return raised
 
 
@@ -222,6 +233,8 @@ class Run:
         self.shard_users = Counter(shard for node in graph.values() if node.shuffle for shard in node.shuffle.inputs())
         self.remotes: dict[tuple[Any, ...], RemoteFunction[Any]] = {}
         self.writes_here = any(node.in_program for node in graph.values())
+        self.changes: int | None = None
+        """The session's count of changed results at the first write in this process."""
         self.arrivals = Arrivals(self.core, paces_producers=self.writes_here)
         self.unwatched: list[bytes] = []
 
@@ -303,7 +316,12 @@ class Run:
         self.take_until(lambda: not any(self.refs[need]._id in self.out for need in node.needs if need in self.refs))
         self.callbacks.submitted(key)
         try:
-            (self.data[key],) = run_program(node.program, self.values(list(node.needs)))
+            inputs = self.values(list(node.needs))
+            changes = self.core.on_cluster(_changed_results)
+            if self.changes not in (None, changes):
+                raise FtrayError(MIXED)
+            self.changes = changes
+            (self.data[key],) = run_program(node.program, inputs)
         except Exception as error:
             if self.raises:
                 raise
@@ -409,10 +427,7 @@ class Run:
                 if entry is not None and entry.state is FAILED and object_id in self.out:
                     failed.add(self.out[object_id])
         key = next(filter(failed.__contains__, self.order))
-        error = error_of(self.refs[key], key)
-        if self.graph[key].appends and isinstance(error, FtrayError):
-            error.add_note(APPENDED)
-        return error
+        return error_of(self.refs[key], key, self.graph[key].appends)
 
 
 # --- for a whole program ----------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ Reads of Zarr arrays are placed too, because Zarr takes a chunk that it cannot f
 from __future__ import annotations
 
 import operator
+import threading
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -30,8 +31,8 @@ from ftray.util.dask.programs import Call, Program, as_list, load_importable
 from ftray.util.dask.targets import Access, Folders, Survey, check_paths, survey
 
 APPENDED = (
-    "The task appends to its target, so ftray has not run it again. The target may have a part of its rows: "
-    "write it anew"
+    "The task appends to its target, so ftray has not run it again, whatever max_retries says. The target may have a "
+    "part of its rows: write it anew"
 )
 _TARGETS: dict[str, int | slice | str | None] = {
     "load_store_chunk": 1,
@@ -52,6 +53,7 @@ _TARGETS: dict[str, int | slice | str | None] = {
 """The writers of the libraries, and the argument that is their target. None: only one process may open the file."""
 _READERS = ("getter", "getter_nofancy", "getter_inline")
 _STORES = ("load_store_chunk", "store_chunk")
+_THREAD_LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _LISTS = ("_identity_cast", "to_container", "as_list")
 
 
@@ -90,6 +92,8 @@ class Writers:
         where = _TARGETS[name]
         named = {"self": function.value, **dict(zip(reversed(names), reversed(operands)))}
         target = named.get(where) if isinstance(where, str) else None if where is None else operands[where]
+        if name in _STORES:  # A lock of threads binds the write to the program too.
+            target = next((each for each in operands if isinstance(each, _THREAD_LOCKS)), target)
         appends = named.get("if_exists") == "append" or (
             type(target).__name__ == "OpenFile" and "a" in getattr(target, "mode", "")
         )

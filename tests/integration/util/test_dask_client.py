@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import time
 from operator import add, truediv
@@ -19,6 +20,7 @@ import distributed
 import pandas as pd
 from distributed import Lock, as_completed, fire_and_forget, get_client, get_worker, progress, wait, worker_client
 
+from ftray.exceptions import WorkerCrashedError
 from ftray.util.dask import Client, LocalCluster
 
 pytestmark = pytest.mark.heavy
@@ -122,6 +124,12 @@ class TestAsOnDistributed:
         assert client.run(lambda dask_worker: setattr(dask_worker, "rate", 3)).keys() == client.nthreads().keys()
         assert client.gather(client.map(lambda x: x * get_worker().rate, range(8))) == list(range(0, 24, 3))
 
+    def test_small_questions(self, client):
+        assert client.get({"x": 1, "y": (inc, "x")}, ["y", ["x"]]) == [2, [1]]
+        assert client.get_versions(check=True)["workers"].keys() == client.nthreads().keys()
+        with pytest.raises(TimeoutError):
+            client.wait_for_workers(8, timeout=0.01)
+
     def test_progress(self, client, capsys):
         progress(client.map(add, range(5), range(5)), notebook=False, complete=True)
         assert "\r" in capsys.readouterr().out
@@ -172,6 +180,29 @@ class TestOnFtray:
 
         client.run(lambda dask_worker: setattr(dask_worker, "model", "loaded"))
         assert client.submit(die_once).result() == "loaded"
+
+    def test_a_later_worker_does_not_repeat_what_run_did_to_files(self, client, tmp_path):
+        def die_once():
+            if not (tmp_path / "died").exists():
+                (tmp_path / "died").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        client.run(shutil.rmtree, tmp_path / "scratch", ignore_errors=True)
+        client.run((tmp_path / "log").write_text, "")
+        (tmp_path / "scratch").mkdir()
+        (tmp_path / "log").write_text("kept")
+        client.submit(die_once).result()
+        assert len(client.run(os.getpid)) == 2
+        assert (tmp_path / "scratch").exists()
+        assert (tmp_path / "log").read_text() == "kept"
+
+    def test_an_append_that_is_cut_off_says_so(self, client, tmp_path):
+        frame = dd.from_pandas(pd.DataFrame({"a": [0.5, 1.5]}), npartitions=2)
+        options = {"single_file": True, "float_format": lambda value: value if value < 1 else os._exit(1)}
+        with pytest.raises(WorkerCrashedError, match="appends"):
+            frame.to_csv(tmp_path / "out", **options)
+        with pytest.raises(WorkerCrashedError, match="appends"):
+            client.gather(client.compute(frame.to_csv(tmp_path / "other", compute=False, **options)))
 
     def test_cancel_interrupts_a_running_task(self, client, tmp_path):
         def sleep():

@@ -1,4 +1,4 @@
-"""A Dask shuffle of random data keeps each row exactly once when a node dies half-way."""
+"""Dask's computations of random data do not mix two attempts when a node dies half-way."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 from support.processes import wait_until
 
 from ftray.cluster_utils import Cluster
+from ftray.exceptions import FtrayError
 from ftray.util.state import list_cluster_events
 
 PARTITIONS = 4
@@ -41,3 +43,25 @@ def test_a_random_shuffle_keeps_its_rows(tmp_path):
         cluster.add_node(num_cpus=1)
         assert sorted(result.result(40)) == list(range(ROWS))
         assert any(event["kind"] == "attempts_differed" for event in list_cluster_events())
+
+
+@pytest.mark.slow
+def test_a_write_in_the_program_does_not_mix_two_attempts():
+    da = pytest.importorskip("dask.array")
+    from ftray.util.dask import ftray_dask_get
+
+    class Target:
+        """Loses the node at its first write."""
+
+        def __setitem__(self, index, block):
+            while nodes:
+                cluster.remove_node(nodes.pop(), allow_graceful=False)
+                cluster.add_node(num_cpus=1)
+
+    noise = da.empty((4, 50_000), chunks=(1, -1)).map_blocks(lambda block: np.random.default_rng().random(block.shape))
+    with Cluster(heads=1) as cluster:
+        cluster.add_node(num_cpus=0)
+        cluster.connect()
+        nodes = [cluster.add_node(num_cpus=1)]
+        with pytest.raises(FtrayError, match="would not fit the rest"):
+            da.store(noise - noise.mean(0), Target(), scheduler=ftray_dask_get)

@@ -104,6 +104,21 @@ def test_retries_as_an_annotation_end_with_the_last_error(tmp_path):
         call.compute()
 
 
+def test_the_annotation_survives_dasks_fusion_and_a_retry_gets_the_first_block(tmp_path):
+    (kept,) = persist(da.arange(2))
+    with dask.annotate(retries=2):
+        bumped = kept.map_blocks(lambda block: bump(block) * fails_twice(tmp_path), meta=np.empty(0))
+    assert (bumped * 2).sum().compute() == (1 + 2) * 3 * 2
+
+
+@pytest.mark.parametrize("fuses", [True, False])
+def test_a_block_that_is_read_twice_or_broadcast_is_changed_in_place(fuses):
+    zeros = da.zeros((20, 20), chunks=2)
+    with dask.config.set({"optimization.fuse.active": fuses}):
+        for source in (zeros, zeros + 0, da.from_array(np.zeros((20, 20)), 2)):
+            assert (source.map_blocks(bump) + source.T).mean().compute() == 1
+
+
 def add_under(lock, path, dies_once=None):
     with lock:
         if dies_once is not None and not dies_once.exists():

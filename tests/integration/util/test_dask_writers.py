@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 
 import numpy as np
 import pytest
@@ -63,6 +64,12 @@ def test_a_memmap(tmp_path):
     target = np.lib.format.open_memmap(tmp_path / "out.npy", "w+", VALUES.dtype, VALUES.shape)
     da.store(rows(), target)
     assert np.array_equal(np.load(tmp_path / "out.npy"), VALUES)
+
+
+def test_a_lock_of_threads(tmp_path):
+    target = np.memmap(tmp_path / "out", VALUES.dtype, "w+", shape=VALUES.shape)
+    da.store(rows(), target, lock=threading.Lock())
+    assert np.array_equal(target, VALUES)
 
 
 def test_a_target_in_the_memory_of_another_task_is_refused():

@@ -41,6 +41,8 @@ class OwnerHistory:
         self._scheduled = False
         self.tasks = Losses("tasks_interrupted", self._report)
         self.objects = Losses("objects_lost", self._report)
+        self.changed_results = 0
+        """How often a result that had been read got another value."""
         self._differences: set[tuple[str, Outcome]] = set()
         self._incarnations: dict[bytes, int] = {}
         self._cut_calls: dict[bytes, list[TaskRecord]] = {}
@@ -107,6 +109,7 @@ class OwnerHistory:
         """Reports that a task's attempts have differed, once for each function and outcome."""
         name = clip(task.function.name, NAME_CHARS_MAX)
         runtime = self._runtime
+        self.changed_results += outcome is Outcome.CHANGED and not task.options.accept_differences
         if task.options.accept_differences or (name, outcome) in self._differences:
             return
         if len(self._differences) >= DIFFERENCES_MAX:
