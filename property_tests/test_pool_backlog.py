@@ -7,7 +7,7 @@ from collections import Counter, deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.util.batches import MAP, Batch, Function
+from ftray.util.batches import EACH, MAP, Batch, Function
 from ftray.util.processes.backlog import Backlog
 
 EVENTS = st.lists(
@@ -16,10 +16,12 @@ EVENTS = st.lists(
 
 
 class World:
-    def __init__(self, size, retries, count):
+    def __init__(self, size, retries, count, together):
         self.backlog = Backlog(size, retries, keeps_long_batches=False, bundles=True)
         function = Function(None, True, item_us=400.0)
-        self.backlog.submit(Batch(None, index, MAP, function, None) for index in range(count))
+        for index in range(0, count, together):
+            items = [None] * min(together, count - index)
+            self.backlog.submit([Batch(None, index, EACH if together > 1 else MAP, function, items, len(items))])
         self.socket = deque()
         self.workers = [None] * size
         """Each busy worker's parcel, the batches that it was sent, and how many it has started and may start."""
@@ -61,13 +63,15 @@ class World:
             return worker[1][worker[2] - 1].index if worker[2] else None
 
 
-@given(st.integers(1, 3), st.integers(0, 2), st.integers(0, 40), EVENTS)
-def test_each_batch_ends_once_and_starts_again_only_after_its_own_death(size, retries, count, events):
-    world = World(size, retries, count)
+@given(st.integers(1, 3), st.integers(0, 2), st.integers(0, 40), st.sampled_from([1, 8]), EVENTS)
+def test_each_batch_ends_once_and_starts_again_only_after_its_own_death(size, retries, count, together, events):
+    world = World(size, retries, count, together)
     deaths = Counter()
     for kind, at in [*events, *(("step", at) for _ in range(4 * count) for at in range(size))]:
         world.dispatch()
         deaths[getattr(world, kind)(at % size)] += 1
+        pending = [batch.index for batch in world.backlog.pending]
+        assert pending == sorted(pending)
     assert sorted(world.ended) == list(range(count))
     assert Counter(world.starts) == {index: min(deaths[index], retries) + 1 for index in range(count)}
     assert size > 1 or world.starts == sorted(world.starts)

@@ -17,6 +17,8 @@ MAP = 1
 """A batch's `items` are a list of arguments."""
 STAR = 2
 """A batch's `items` are a list of argument tuples."""
+EACH = 4
+"""Like `MAP`, but its items are small scalars, and each is a batch of its own. Only process workers get it."""
 RETRIES = 3
 DROPPED_RESULTS = (
     "the function raised StopIteration in a worker of the pool, which would have dropped results: give `next` a "
@@ -69,6 +71,14 @@ class Batch:
         self.function = function
         self.items = items
         self.size = size
+
+    def singles(self) -> list[Batch]:
+        """Returns the batches for which one of the kind `EACH` stands."""
+        job, function = self.job, self.function
+        singles = [Batch(job, index, MAP, function, [item]) for index, item in enumerate(self.items, self.index)]
+        for each in singles:
+            each.number = self.number
+        return singles
 
 
 def is_plain_function(function: Callable[..., Any]) -> bool:

@@ -95,6 +95,9 @@ class _Worker(Struct):
 class Engine(CallEngine[Effect]):
     """Runs a pool's workers and jobs."""
 
+    takes_each = False
+    """Whether `submit_copy` takes batches of the kind `EACH`."""
+
     def __init__(
         self,
         size: int,

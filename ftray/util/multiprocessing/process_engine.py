@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.base.wire.threads import start_thread
 from ftray.exceptions import ActorDiedError, DeathCause
-from ftray.util.batches import CALL, Batch
+from ftray.util.batches import CALL, EACH, Batch
 from ftray.util.processes.engine import ProcessEngine, Setup
 from ftray.util.processes.inheritance import Start
 from ftray.util.processes.worker import SPLITS, Failure, Role
@@ -71,6 +71,7 @@ class PoolProcesses(ProcessEngine):
         self._callbacks: queue.SimpleQueue[Callable[[], object] | None] | None = None
         super().__init__(start, Role(False, batches_max), size, setup, max_retries)
         self.scheduler = self.backlog
+        self.takes_each = self.backlog.bundles
 
     def check_session(self) -> None:
         """Process workers need none."""
@@ -91,6 +92,9 @@ class PoolProcesses(ProcessEngine):
 
     def submit_copy(self, batch: Batch) -> bool:
         """Submits a batch with its items as they are now. Returns whether they are large."""
+        if batch.kind == EACH:
+            self.submit([batch])
+            return False
         try:
             packed = self.pack(batch)
         except Exception as error:

@@ -9,6 +9,7 @@ is done, so a pool does not end while a result is pending. A signal handler's ex
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -19,8 +20,10 @@ from operator import iadd
 from typing import TYPE_CHECKING, Any
 
 from ftray.base import system
+from ftray.base.serialization.reductions import SCALARS
 from ftray.base.wire.user_signals import deferred, uninterrupted
-from ftray.util.batches import MAP, Batch, Function
+from ftray.util.batches import EACH, MAP, Batch, Function
+from ftray.util.processes.backlog import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.pool import Engine
@@ -30,6 +33,22 @@ AHEAD_BUNDLES = 4
 """For each worker, `imap` reads so many unfinished batches or bundles ahead from its iterable, whichever is more."""
 AHEAD_STORED = 3
 """The same for batches that are large."""
+_SEQUENCE_ITERATORS = frozenset(map(type, map(iter, ([], (), range(0)))))
+
+
+def _bundles(items: Iterator[Any], function: Function) -> Iterator[list[Any]]:
+    """Yields small scalars in lists that make one bundle, and each other item in a list of its own."""
+    while chunk := list(islice(items, function.bundle_max)):
+        if SCALARS.issuperset(map(type, chunk)):
+            yield from _small_parts(chunk)
+        else:
+            yield from ([item] for item in chunk)
+
+
+def _small_parts(chunk: list[Any]) -> list[list[Any]]:
+    if (half := len(chunk) // 2) and sum(map(sys.getsizeof, chunk)) > BUNDLE_BYTES_MAX:
+        return _small_parts(chunk[:half]) + _small_parts(chunk[half:])
+    return [chunk]
 
 
 def _deliver_signals() -> None:
@@ -232,16 +251,20 @@ class IMapIterator(Iterator[Any]):
 
     def feed(self, func: Callable[[Any], Any], items: Iterator[Any], chunksize: int) -> None:
         """Reads the input and submits its batches, in a separate thread. Each batch is submitted before the next is
-        read, because the input may wait for its result, or reuse its objects."""
+        read, because the input may wait for its result, or reuse its objects. A plain sequence does neither, so a
+        whole bundle is read from it at once."""
         engine = self._engine
         scheduler = engine.scheduler
         try:
             function = engine.function(func)
-            while not self._ended and (chunk := list(islice(items, chunksize))):
+            has_bundles = chunksize == 1 and type(items) in _SEQUENCE_ITERATORS and engine.takes_each
+            chunks = _bundles(items, function) if has_bundles else None
+            while not self._ended and (chunk := next(chunks, None) if chunks else list(islice(items, chunksize))):
                 if scheduler.broken is not None:
                     raise scheduler.broken
-                self._submitted += 1
-                batch = Batch(self, self._submitted - 1, MAP, function, chunk, len(chunk))
+                count = len(chunk) if has_bundles else 1
+                batch = Batch(self, self._submitted, EACH if count > 1 else MAP, function, chunk, len(chunk))
+                self._submitted += count
                 if engine.submit_copy(batch):
                     ahead_max = scheduler.size * AHEAD_STORED
                 else:

@@ -15,18 +15,21 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import count
 from math import inf
+from operator import attrgetter
+from typing import Any
 
-from ftray.util.batches import Batch
+from ftray.util.batches import EACH, Batch
 
 BUNDLE_US = 2_000.0
 BUNDLE_MAX = 256
 BUNDLE_BYTES_MAX = 32 << 10
 SHORT_US = 16_000.0
 """A batch with less expected work is always sent ahead, so that no worker waits for the program."""
+_ORDER = attrgetter("number", "index")
 
 
 class Parcel:
-    __slots__ = ("batches", "count", "first", "number")
+    __slots__ = ("batches", "count", "first", "items", "number")
 
     def __init__(self, number: int, batches: list[Batch]) -> None:
         self.number = number
@@ -34,6 +37,8 @@ class Parcel:
         self.count = len(batches)
         self.batches = dict(enumerate(batches))
         """The unanswered batches, by their positions."""
+        self.items: list[Any] | None = None
+        """The scalars of all its batches, if it was made of one of the kind `EACH`. They need no pickles."""
 
 
 class Backlog:
@@ -49,7 +54,7 @@ class Backlog:
         self.broken: BaseException | None = None
         self._max_retries = max_retries
         self._keeps_long_batches = keeps_long_batches
-        self._bundles = bundles
+        self.bundles = bundles
         self._parcel_numbers = count(1)
         self._batch_numbers = count(1)
 
@@ -70,10 +75,14 @@ class Backlog:
             is_kept = self._keeps_long_batches and batch_us >= SHORT_US
             if len(self.sent) >= (self.size if is_kept else 2 * self.size):
                 return None
+            if first.kind == EACH:
+                parcel = self._add_parcel(pending.popleft().singles())
+                parcel.items = first.items
+                return parcel
             if (size_bytes := prepare(pending.popleft())) is None:
                 continue
             batches = [first]
-            others_max = min(BUNDLE_US // batch_us, BUNDLE_MAX - 1, len(pending) // self.size) if self._bundles else 0
+            others_max = min(BUNDLE_US // batch_us, BUNDLE_MAX - 1, len(pending) // self.size) if self.bundles else 0
             while len(batches) <= others_max and size_bytes < BUNDLE_BYTES_MAX and pending:
                 batch = pending[0]
                 if batch.function is not first.function or batch.kind != first.kind or batch.size > first.size:
@@ -84,10 +93,13 @@ class Backlog:
                 if more_bytes is not None:
                     batches.append(batch)
                     size_bytes += more_bytes
-            parcel = Parcel(next(self._parcel_numbers), batches)
-            self.sent[parcel.number] = parcel
-            return parcel
+            return self._add_parcel(batches)
         return None
+
+    def _add_parcel(self, batches: list[Batch]) -> Parcel:
+        parcel = Parcel(next(self._parcel_numbers), batches)
+        self.sent[parcel.number] = parcel
+        return parcel
 
     def on_done(self, parcel: Parcel, took_us: float) -> None:
         """Ends a parcel that its worker has finished or has stopped."""
@@ -123,10 +135,10 @@ class Backlog:
 
     def requeue(self, batches: list[Batch]) -> None:
         """Makes batches pending in the order of submission, which is nearly always at the front."""
-        last = max((batch.number for batch in batches), default=0)
-        while self.pending and self.pending[0].number < last:
+        last = max(map(_ORDER, batches), default=(0, 0))
+        while self.pending and _ORDER(self.pending[0]) < last:
             batches.append(self.pending.popleft())
-        self.pending.extendleft(sorted(batches, key=lambda batch: (batch.number, batch.index), reverse=True))
+        self.pending.extendleft(sorted(batches, key=_ORDER, reverse=True))
 
     def drain(self) -> list[Batch]:
         """Removes and returns all unanswered batches."""

@@ -26,7 +26,7 @@ from ftray.base.wire.threads import start_thread
 from ftray.base.wire.user_signals import raised_by_handler
 from ftray.base.wire.wakeup import Wakeup
 from ftray.exceptions import DeathCause, SerializationError
-from ftray.util.batches import CALL, Batch, Function, is_plain_function, name_of
+from ftray.util.batches import CALL, EACH, Batch, Function, is_plain_function, name_of
 from ftray.util.processes import channel
 from ftray.util.processes.backlog import Backlog, Parcel
 from ftray.util.processes.channel import IS_READY, IS_WANTED, NO_WAIT, PARCEL, STARTED, File, Receiver, entries_of
@@ -222,8 +222,10 @@ class ProcessEngine(ABC):
         while self._unsent is None and backlog.broken is None and (parcel := backlog.next_parcel(self._prepare)):
             files: list[File] = []
             key, function = parcel.first.function.data
-            batches = [x.data if (x := each.packed).is_small else x.wire(files) for each in parcel.batches.values()]
-            message = parcel.number, (parcel.first.kind, key, function and function.wire(files), batches), files
+            packed = (each.packed for each in parcel.batches.values())
+            batches = parcel.items or [each.data if each.is_small else each.wire(files) for each in packed]
+            kind = EACH if parcel.items else parcel.first.kind
+            message = parcel.number, (kind, key, function and function.wire(files), batches), files
             if parcel.count > 1 and self._look_s == inf:
                 self._look_s = monotonic() + LOOK_MS / 1000
             if not self._send(*message):

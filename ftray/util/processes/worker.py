@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 from ftray.base.serialization.reductions import PROTOCOL, SCALARS
 from ftray.owner.shell.runtime.context import current_task, pool_worker, task_context
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
-from ftray.util.batches import CALL, DROPPED_RESULTS, MAP
+from ftray.util.batches import CALL, DROPPED_RESULTS, EACH, MAP
 from ftray.util.processes import channel
 from ftray.util.processes.channel import IS_READY, IS_WANTED, LOGGED, STARTED, File, Receiver, Slot
 from ftray.util.processes.inheritance import Inheritance, has_own_module, main_globals, own
@@ -204,6 +204,8 @@ class _Worker:
         try:
             self._is_calling = True
             function = function and (self._functions.get(key) or self._load(key, function, files))
+            if kind == EACH:
+                return True, [*map(function, (wire,))] or _raise_dropped()
             items = pickle.loads(wire) if type(wire) is bytes else unpack(wire, files)
             if kind == CALL:
                 *given, args, kwargs = items

@@ -73,6 +73,25 @@ def pid_after_a_pause(pause_s):
     return os.getpid()
 
 
+def inverse_or_same(item):
+    if item == 1200:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return 1 / item if item == 0 else item
+
+
+def test_scalars_that_are_read_as_a_bundle_keep_their_own_outcomes():
+    others = [None, "", "\udc80", 10**400, "é" * 50_000, b"x" * 200_000, [1], *["text" * 100] * 600]
+    with Pool(2, max_retries=0) as pool:
+        results = pool.imap(inverse_or_same, [*range(-1000, 2000), *others])
+        assert [next(results) for _ in range(1000)] == list(range(-1000, 0))
+        with pytest.raises(ZeroDivisionError):
+            next(results)
+        assert [next(results) for _ in range(1199)] == list(range(1, 1200))
+        with pytest.raises(ActorDiedError):
+            next(results)
+        assert list(results) == [*range(1201, 2000), *others]
+
+
 def test_an_idle_worker_shares_the_rest_of_a_slow_batch():
     pauses = [0.0] * 140 + [0.02] * 20
     with Pool(2) as pool:

@@ -24,7 +24,7 @@ def test_sending_calls_ahead(is_on):
     numbers = range(-200, 0)
     with Pool(2) as pool:
         assert list(pool.imap(abs, numbers)) == list(map(abs, numbers))
-        assert pool._engine.backlog._bundles == is_on
+        assert pool._engine.backlog.bundles == is_on
     with FtrayExecutor(2, num_cpus=1) as executor, Pool(2, ray_remote_args={"num_cpus": 0}) as pool:
         assert list(executor.map(abs, numbers)) == pool.map(abs, numbers, 1) == list(map(abs, numbers))
         assert executor._ftray_engine.one_by_one != is_on
