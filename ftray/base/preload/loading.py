@@ -350,11 +350,16 @@ class _ProcessState:
         changed = [what for what, value in self._read().items() if value != self._parts[what]]
         if changed:
             return f"it {changed[0]} when it is imported"
-        if _threads():
-            if not (pid := os.fork()):  # OpenBLAS ends its threads before a fork, and starts them again when used.
-                os._exit(0)
-            os.waitpid(pid, 0)
-        return f"it starts threads when it is imported ({', '.join(names)})" if (names := _threads()) else ""
+        return f"it starts threads when it is imported ({', '.join(names)})" if (names := other_threads()) else ""
+
+
+def other_threads() -> list[str]:
+    """The names of the threads that a forked child would miss."""
+    if _threads():
+        if not (pid := os.fork()):  # OpenBLAS ends its threads before a fork, and starts them again when used.
+            os._exit(0)
+        os.waitpid(pid, 0)
+    return _threads()
 
 
 def _threads() -> list[str]:

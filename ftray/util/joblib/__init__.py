@@ -5,6 +5,8 @@ Role: names; joblib is imported on the first call. The backend is in `backend.py
 
 from __future__ import annotations
 
+import sys
+
 
 def register_ftray() -> None:
     """Registers the joblib backend "ftray": `with joblib.parallel_config(backend="ftray"): ...`.
@@ -12,6 +14,8 @@ def register_ftray() -> None:
     Calls then run on `n_jobs` CPUs; this backend's default, `n_jobs=-1`, uses the whole machine, or the cluster of the
     session. Calls are tasks on a cluster, and with options of `@ftray.remote`:
     `parallel_config(backend="ftray", remote_args={"num_gpus": 1})`.
+
+    On one machine this starts a process that makes the workers' imports in advance, so call it early.
 
     Raises ImportError when joblib is not installed.
     """
@@ -31,8 +35,10 @@ def _register(name: str) -> None:
         raise ImportError("ftray.util.joblib needs joblib: pip install joblib") from error
 
     from ftray.util.joblib.backend import FtrayBackend
+    from ftray.util.joblib.template import start_template
 
     register_parallel_backend(name, FtrayBackend)
+    start_template(FtrayBackend()._prepare_worker_env(sys.maxsize))  # noqa: SLF001 (One thread each, as with `n_jobs=-1`.)
 
 
 __all__ = ["register_ftray", "register_ray"]

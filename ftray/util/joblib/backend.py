@@ -31,6 +31,7 @@ from ftray.base.serialization.pickler import is_ndarray
 from ftray.exceptions import TaskCancelledError, TaskError
 from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.joblib.functions import LastFunction, argument_types
+from ftray.util.joblib.template import worker_variables
 from ftray.util.joblib.workers import LoopExecutor, executor_for
 from ftray.util.processes.inheritance import cpu_count, is_work_local
 
@@ -198,7 +199,9 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self.parallel = parallel
         given = {**getattr(self, "backend_kwargs", {}), **others}
         self._setup = {name: given[name] for name in ("initializer", "initargs") if name in given}
-        self._executor = executor_for(jobs, self._setup, self._prepare_worker_env(jobs), self._remote_args)
+        imports_sklearn = type(parallel).__module__.startswith("sklearn.") and not self._setup.get("initializer")
+        variables = worker_variables(self._prepare_worker_env(jobs), imports_sklearn)
+        self._executor = executor_for(jobs, self._setup, variables, self._remote_args)
         return jobs
 
     def start_call(self) -> None:

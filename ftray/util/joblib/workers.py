@@ -1,6 +1,7 @@
 """The executors of the joblib backend, whose process workers start and are reused as those of joblib's default.
 
-Role: shell. loky, which joblib contains, starts each worker: a new interpreter that does not import the main program.
+Role: shell. loky, which joblib contains, starts each worker: a new interpreter that does not import the main program,
+or a fork of one (`template.py`).
 """
 
 from __future__ import annotations

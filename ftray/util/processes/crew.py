@@ -26,12 +26,13 @@ TERMINATE_S = 1.0
 LEAVE_S = 10.0
 """How long an idle worker may take to leave the program's session."""
 
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+"""A forked child closes these."""
 _processes: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def _forget_workers() -> None:
-    for each in list(_sockets):
+    for each in list(sockets):
         each.close()
     # At the exit of a plain fork, `multiprocessing` would end these workers.
     multiprocessing.process._children.difference_update(_processes)  # type: ignore[attr-defined]
@@ -61,7 +62,7 @@ class Member:
 class Crew:
     def __init__(self, start: Start, role: Role, size: int) -> None:
         self.socket, self._workers_end = channel.socket_pair()
-        _sockets.add(self.socket)
+        sockets.add(self.socket)
         self.workers_socket = channel.socket_of(self._workers_end)
         """The workers' end, from which the program takes parcels back."""
         self.members: dict[int, Member] = {}
