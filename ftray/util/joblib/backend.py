@@ -25,7 +25,8 @@ from pickle import PicklingError
 from typing import TYPE_CHECKING, Any
 
 import joblib
-from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
+from joblib.externals.loky import process_executor
+from joblib.parallel import AutoBatchingMixin, FallbackToBackend, LokyBackend, ParallelBackendBase, SequentialBackend
 
 from ftray.base.serialization.pickler import is_ndarray
 from ftray.exceptions import TaskCancelledError, TaskError
@@ -33,7 +34,7 @@ from ftray.owner.shell.runtime.user_calls import SeparateCalls
 from ftray.util.joblib.functions import LastFunction, argument_types
 from ftray.util.joblib.template import worker_variables
 from ftray.util.joblib.workers import LoopExecutor, executor_for
-from ftray.util.processes.inheritance import cpu_count, is_work_local
+from ftray.util.processes.inheritance import cpu_count, is_work_local, own
 
 if TYPE_CHECKING:
     from ftray.owner.shell.objects.refs import ObjectRef
@@ -55,6 +56,8 @@ class _Place:
 
 def run_batch(batch: Any, *arrays: Any) -> Any:
     """Replaces the placeholders with the arrays and runs the batch, in the worker."""
+    if own.inheritance is not None:  # joblib's backend "multiprocessing" then does not fork, as in loky's workers.
+        process_executor._CURRENT_DEPTH = 1  # noqa: SLF001
     if arrays:
         batch.items = [
             (
@@ -177,9 +180,12 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None:
             return 1
+        is_local = not self._remote_args and is_work_local()
+        if is_local and LokyBackend(nesting_level=self.nesting_level).effective_n_jobs(1 if n_jobs == 1 else 2) == 1:
+            return 1  # In a pool's worker or a thread of another loop, the CPUs are in use already.
         if n_jobs > 0:
             return n_jobs
-        cpus = cpu_count(joblib.cpu_count) if not self._remote_args and is_work_local() else _cluster_cpus()
+        cpus = cpu_count(joblib.cpu_count) if is_local else _cluster_cpus()
         needs = self._remote_args.get("num_cpus") or 1.0
         least = 2 if self._remote_args else 1  # joblib runs a single job in this process, without the options.
         return max(int(cpus / needs) + 1 + n_jobs, least)
@@ -250,7 +256,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         error = out.exception()
         is_local = error is not None and not isinstance(error.__cause__, TaskError)
         if self._has_processes and is_local and not isinstance(error, BrokenExecutor | TaskCancelledError):
-            raise PicklingError(f"a call cannot be pickled, or its result cannot be read: {error!r}") from error
+            raise PicklingError(f"cannot pickle the task to send it, or cannot read its result: {error!r}") from error
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

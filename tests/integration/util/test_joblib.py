@@ -161,6 +161,16 @@ def test_a_block_keeps_its_backend() -> None:
         parallel._backend.submit(None)
 
 
+def test_process_workers_do_not_start_below_the_threads_of_another_loop(workers: str) -> None:
+    def nested() -> list[int]:
+        return list(Parallel(2, backend=FtrayBackend(nesting_level=1))([delayed(os.getpid)()]))
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        (pids,) = Parallel(2, backend="threading")([delayed(nested)()])
+    assert (pids == [os.getpid()]) == (workers == "processes")
+
+
 def test_nested_calls_use_threads() -> None:
     with parallel_config(backend="ftray", n_jobs=2):
         for name, pid, pids in Parallel()(delayed(inner)(i) for i in range(3)):
