@@ -52,20 +52,18 @@ def test_workers_have_lokys_state_and_none_of_the_programs(tmp_path):
         sklearn.svm.SVC.mark = 1
         program = os.getpid()
 
-        def look(barrier):
-            import gc, random
-            barrier.wait(40)
+        def look():
+            import gc, glob, random, time
             sys.unclosed = open(f"written-{os.getpid()}", "w")
             sys.unclosed.write("kept")
+            while len(glob.glob("written-*")) % 2:  # Each call must have a worker of its own.
+                time.sleep(0.001)
             threads = {each["num_threads"] for each in threadpoolctl.threadpool_info()}
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
             state = np.geterr(), hasattr(sklearn.svm.SVC, "mark"), threads, mask, gc.isenabled(), sys.argv[0], sys.path
             return is_forked(), (*state, os.getppid() == program), np.random.rand(), random.random()
 
-        from multiprocessing import Manager
-        with Manager() as manager:
-            barrier = manager.Barrier(2)
-            forked, states, *numbers = zip(*Parallel()(delayed(look)(barrier) for _ in range(2)))
+        forked, states, *numbers = zip(*Parallel()(delayed(look)() for _ in range(2)))
         print(forked, states, [len(set(each)) for each in numbers], sep="\\n")
     """
     forked, original = run(tmp_path, script), run(tmp_path, script, "loky")
