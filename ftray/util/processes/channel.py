@@ -20,9 +20,12 @@ import socket
 import threading
 from array import array
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from multiprocessing import reduction
 from struct import Struct
 from typing import Any
+
+from ftray.store.private_maps import libc
 
 MESSAGE_BYTES_MAX = 128 << 10
 FILES_MAX = 253
@@ -40,6 +43,7 @@ PARCEL, STARTED, LOGGED, REVOKED, IS_WANTED, IS_READY = range(6)
 """The words of a slot. The worker writes its parcel's number, how many of its batches have started, the size of the
 log, and that its initializer has returned. The program writes the number of a parcel whose other batches must not
 start, and whether another worker is idle."""
+_MFD_CLOEXEC = 1
 _ANCILLARY_BYTES = 64 + 4 * FILES_MAX
 # A client on another system than Linux imports this module, but never has process workers.
 _RECEIVE, _SEND, NO_WAIT = (int(getattr(socket, f"MSG_{name}", 0)) for name in ("CMSG_CLOEXEC", "NOSIGNAL", "DONTWAIT"))
@@ -74,12 +78,13 @@ def _adopt(passed: Any) -> File:
 
 
 def memory_file() -> File:
-    try:
-        return File(os.memfd_create("ftray-pool"))
-    except (AttributeError, OSError):
-        from ftray.store.arena import memory_file  # It knows the other ways, and takes longer to import.
+    with suppress(AttributeError, OSError):  # A Python that was built with an old C library lacks the function.
+        create: Any = getattr(os, "memfd_create", None) or libc().memfd_create
+        if (fd := create(b"ftray-pool", _MFD_CLOEXEC)) >= 0:
+            return File(fd)
+    from ftray.store.arena import memory_file  # It knows the other ways, and takes longer to import.
 
-        return File(memory_file("ftray-pool", 0))
+    return File(memory_file("ftray-pool", 0))
 
 
 def socket_pair() -> tuple[socket.socket, File]:
