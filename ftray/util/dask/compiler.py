@@ -14,6 +14,7 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 from dask.core import get_dependencies, istask
+from dask.utils import apply
 
 from ftray.base.origins import is_users_module
 from ftray.base.serialization.codec import deserialize, serialize
@@ -134,6 +135,10 @@ class Compiler:
                 return scope[part]
             except (KeyError, TypeError):
                 return self._literal(part)
+        match part:
+            case (outer, inner, list(args), (kind, list(pairs))) if outer is apply and kind is dict and callable(inner):
+                operands = [self._old(each, scope) for each in (*args, *(value for _, value in pairs))]
+                return self._emit(inner, operands, tuple(name for name, _ in pairs))
         function, *operands = part[0], *(self._old(each, scope) for each in part[1:])
         if self._describe(function).name != "SubgraphCallable":
             return self._emit(function, operands)

@@ -28,6 +28,7 @@ from ftray.base.serialization.codec import deserialize
 from ftray.base.serialization.pickler import is_ndarray
 from ftray.base.serialization.reductions import SCALARS
 from ftray.owner.shell.runtime.user_calls import each_separately, run_separately
+from ftray.util.dask.shards import MemoryStore
 
 Call = tuple[Any, tuple[Any, ...], tuple[tuple[int, int], ...], tuple[str, ...]]
 """A function, its arguments, the positions among them that take a slot's value, and the names of the last arguments.
@@ -93,7 +94,9 @@ def _is_broadcast(value: Any) -> bool:
 
 
 def own_copy(value: Any) -> Any:
-    if type(value) in SCALARS or callable(value) or isinstance(value, Iterator):
+    """The store of a shuffle is no block: its readers must see each other's writes."""
+    is_store = type(value) is MemoryStore or str(type(value).__module__).startswith("partd.")
+    if is_store or type(value) in SCALARS or callable(value) or isinstance(value, Iterator):
         return value
     return copy.copy(value) if type(value).__name__ in ("ndarray", "DataFrame", "Series") else copy.deepcopy(value)
 

@@ -63,6 +63,8 @@ class _Write(NamedTuple):
     name: str
     target: Any
     appends: bool
+    is_bound: bool
+    """Whether it runs in the program whatever its target is, as it does with a lock of threads."""
 
 
 class Writers:
@@ -92,12 +94,11 @@ class Writers:
         where = _TARGETS[name]
         named = {"self": function.value, **dict(zip(reversed(names), reversed(operands)))}
         target = named.get(where) if isinstance(where, str) else None if where is None else operands[where]
-        if name in _STORES:  # A lock of threads binds the write to the program too.
-            target = next((each for each in operands if isinstance(each, _THREAD_LOCKS)), target)
+        is_bound = where is None or any(isinstance(each, _THREAD_LOCKS) for each in operands)
         appends = named.get("if_exists") == "append" or (
             type(target).__name__ == "OpenFile" and "a" in getattr(target, "mode", "")
         )
-        self._writes.setdefault(key, []).append(_Write(number, name, target, appends))
+        self._writes.setdefault(key, []).append(_Write(number, name, target, appends, is_bound))
 
     def place(self, folders: Folders, options: dict[Key, dict[str, Any]]) -> None:
         """Changes the graph, and the options of its keys."""
@@ -127,12 +128,10 @@ class Writers:
             apply(key, folders.access_to(targets, sources))
 
     def _survey_target(self, node: Node, write: _Write) -> Survey:
-        if _TARGETS[write.name] is None:
-            return Survey(is_bound=True)
         found = self._survey(node, write.target, write.name)
         if found is None:
             _check_when_known(node, write)
-        return found or Survey()
+        return Survey(is_bound=True) if write.is_bound else found or Survey()
 
     def _survey(self, node: Node, operand: Any, writer: str = "") -> Survey | None:
         """None if another task computes the operand."""

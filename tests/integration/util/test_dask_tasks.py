@@ -105,6 +105,7 @@ def test_retries_as_an_annotation_end_with_the_last_error(tmp_path):
 
 
 def test_the_annotation_survives_dasks_fusion_and_a_retry_gets_the_first_block(tmp_path):
+    pytest.importorskip("dask", "2025.4")
     (kept,) = persist(da.arange(2))
     with dask.annotate(retries=2):
         bumped = kept.map_blocks(lambda block: bump(block) * fails_twice(tmp_path), meta=np.empty(0))

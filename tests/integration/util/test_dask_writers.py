@@ -57,7 +57,7 @@ def test_an_array_in_memory_and_the_stored_result():
     target = np.zeros_like(VALUES)
     stored = da.store(rows(), target, return_stored=True)
     assert np.array_equal(target, VALUES)
-    assert stored.sum().compute() == VALUES.sum()
+    assert np.sum(dask.compute(stored)) == VALUES.sum()
 
 
 def test_a_memmap(tmp_path):
@@ -84,8 +84,10 @@ def test_xarrays_zarr_writer(tmp_path):
     assert np.array_equal(xr.open_zarr(tmp_path / "out", consolidated=False).v, VALUES)
 
 
+@pytest.mark.filterwarnings("ignore:The inplace keyword")  # older versions of Dask
 @pytest.mark.parametrize("folder", ["{}", "memory://{}"])
 def test_csv_and_parquet(tmp_path, folder):
+    pytest.importorskip("dask", "2025.1")
     folder = folder.format(tmp_path)
     frame = dd.from_pandas(FRAME, npartitions=4)
     frame.to_parquet(f"{folder}/parquet")
