@@ -79,6 +79,11 @@ class FtrayError(Exception):
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, (type(self), self.args, self.__dict__)
 
+    def __copy__(self) -> BaseException:
+        """Has no traceback, also if tblib has registered its reducer."""
+        make, args = self.__reduce__()
+        return cast(BaseException, make(*args))
+
 
 # --- process deaths -------------------------------------------------------------------------------------------------
 
@@ -318,6 +323,13 @@ def fields_of(error: BaseException) -> dict[str, Any]:
     return fields
 
 
+def has_own_reducer(kind: type[BaseException]) -> bool:
+    """Whether `copyreg` has a reducer for an exception. That of tblib does not count: importing Dask registers it for
+    all exceptions, and it loses attributes such as `SystemExit.code`."""
+    reducer = copyreg.dispatch_table.get(kind)
+    return reducer is not None and getattr(reducer, "__module__", None) != "tblib.pickling_support"
+
+
 class _Carried:
     """Pickles an exception inside another one, and restores it without calling its constructor.
 
@@ -335,7 +347,7 @@ class _Carried:
         kind: Any = type(error)
         base: Any = solid_base(kind)
         own = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
-        if kind in copyreg.dispatch_table or any(getattr(kind, n, None) is not getattr(base, n, None) for n in own):
+        if has_own_reducer(kind) or any(getattr(kind, n, None) is not getattr(base, n, None) for n in own):
             return _as_it_is, (error,)
         return _remake, (kind, solid_args(error)), fields_of(error), None, None, _set_fields
 

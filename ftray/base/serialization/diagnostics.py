@@ -31,7 +31,7 @@ from ftray.base.serialization.instructions import uses_of_globals
 from ftray.base.serialization.pickler import registered
 from ftray.base.serialization.reached_code import WRAPPED
 from ftray.base.serialization.reductions import WithReducer
-from ftray.exceptions import SerializationError
+from ftray.exceptions import SerializationError, has_own_reducer
 
 Part = tuple[str, Any]
 """What to append to the path, and the value there."""
@@ -257,7 +257,9 @@ def _function_parts(function: FunctionType) -> Iterator[Part]:
 
 def _reduced_parts(value: Any) -> Iterator[Part]:
     kind = type(value)
-    reducer = registered.get(kind) or TABLE.get(kind) or copyreg.dispatch_table.get(kind)
+    reducer = registered.get(kind) or TABLE.get(kind)
+    if reducer is None and (not issubclass(kind, BaseException) or has_own_reducer(kind)):
+        reducer = copyreg.dispatch_table.get(kind)
     reduced = reducer(value) if reducer is not None else value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if not isinstance(reduced, tuple):
         return

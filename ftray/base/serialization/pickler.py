@@ -30,7 +30,7 @@ from ftray.base.serialization.libraries import array_attributes, data_classes, h
 from ftray.base.serialization.package_versions import module_name_of
 from ftray.base.serialization.reductions import PROTOCOL, WithReducer
 from ftray.base.serialization.sources import file_of
-from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
+from ftray.exceptions import NotInitializedError, fields_of, has_own_reducer, solid_args, solid_base
 
 # --- references inside values ----------------------------------------------------------------------------------------
 
@@ -350,12 +350,13 @@ def _reduce_exception(error: BaseException, kind: type[BaseException]) -> Any:
     """
     base: Any = solid_base(kind)
     is_plain = kind.__init__ is base.__init__ and kind.__new__ is base.__new__ and not hasattr(kind, "__slots__")
-    if is_plain or kind in copyreg.dispatch_table:
+    if has_own_reducer(kind):
         return NotImplemented
     untouched: Any = kind
-    for name in ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"):
-        if getattr(untouched, name, None) is not getattr(base, name, None):
-            return NotImplemented
+    own = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
+    if is_plain or any(getattr(untouched, name, None) is not getattr(base, name, None) for name in own):
+        has_tblibs = kind in copyreg.dispatch_table and kind not in registered
+        return error.__reduce_ex__(PROTOCOL) if has_tblibs else NotImplemented
     return _load_exception, (kind, base, solid_args(error)), fields_of(error), None, None, _set_exception_state
 
 

@@ -67,7 +67,8 @@ class ProcessEngine(ABC):
         self._unsent: tuple[Any, ...] | None = None
         self._look_s = inf
         self._wakeup = Wakeup()
-        weakref.finalize(self, self._wakeup.close).atexit = False
+        self._closer = weakref.finalize(self, self._wakeup.close)
+        self._closer.atexit = False
         self.crew = Crew(start, role, size)
         self._receiver = Receiver(self.crew.socket)
         self._poller = select.poll()
@@ -150,7 +151,8 @@ class ProcessEngine(ABC):
         return [member.process for member in list(self.crew.members.values())]
 
     def wake(self) -> None:
-        self._wakeup.set()
+        if self._closer.alive:  # In a collected cycle, it runs before the `__del__` of a pool or executor.
+            self._wakeup.set()
 
     def close(self) -> None:
         """Lets the workers exit when all work is done."""

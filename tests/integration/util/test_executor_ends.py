@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import signal
@@ -254,3 +255,11 @@ def test_threads_end_with_their_executors() -> None:
         with FtrayExecutor(1) as executor:
             executor.submit(abs, 1).result()
     wait_until(lambda: threading.active_count() <= before, what="threads of executors end")
+
+
+def test_an_ended_executor_in_a_collected_cycle_writes_to_no_closed_descriptor(workers) -> None:
+    with FtrayExecutor(1) as executor:
+        executor.cycle = executor
+        assert executor.submit(abs, -1).result() == 1
+    del executor
+    gc.collect()  # pytest fails the test for an error in `__del__`.

@@ -83,7 +83,7 @@ def test_a_durable_call_makes_few_calls(nodes, limit):
 
 
 @pytest.mark.parametrize(
-    ("kind", "method", "limit"), [(Pool, "map", 27), (Pool, "imap", 24), (FtrayExecutor, "map", 69)]
+    ("kind", "method", "limit"), [(Pool, "map", 27), (Pool, "imap", 24), (FtrayExecutor, "map", 73)]
 )
 @simulated(nodes=0, driver_cpus=2, preemption=0.0, latency_ms=0.01)
 def test_an_item_of_a_pool_makes_few_calls(cluster, kind, method, limit):

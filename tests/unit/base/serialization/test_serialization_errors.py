@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import copyreg
 import dataclasses
 import pickle
 import threading
@@ -68,6 +70,17 @@ def test_exceptions_are_rebuilt_without_their_init() -> None:
     assert through(Frozen(4)).code == 4
     assert through(CustomReduce("own")).args == ("custom",)
     assert through(ValueError("plain")).args == ("plain",)
+
+
+def test_the_reducer_that_dask_registers_for_all_exceptions_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    tblib = pytest.importorskip("tblib.pickling_support")
+    for kind in (SystemExit, Frozen, ActorDiedError):
+        monkeypatch.setitem(copyreg.dispatch_table, kind, tblib.pickle_exception)
+    assert (through(SystemExit(3)).code, through(Frozen(4)).code) == (3, 4)
+    assert through(TaskError(cause=Frozen(5))).cause.code == 5
+    with pytest.raises(ActorDiedError) as caught:
+        raise ActorDiedError
+    assert copy.copy(caught.value).__traceback__ is None
 
 
 def failed(function: Any, *args: Any) -> bytes:
