@@ -106,7 +106,8 @@ def overlap_max(spans: Iterable[tuple[float, float]]) -> int:
 def environ_without_settings() -> dict[str, str]:
     """Without ftray's variables, except the one with which the test suite turns dashboards off."""
     kept = "FTRAY_INCLUDE_DASHBOARD"
-    return {name: value for name, value in os.environ.items() if not name.startswith("FTRAY_") or name == kept}
+    names = set(os.environ) - {"PYTEST_CURRENT_TEST"}  # pytest deletes it between tests, while other threads may read.
+    return {name: os.environ[name] for name in sorted(names) if not name.startswith("FTRAY_") or name == kept}
 
 
 def environ_where_the_folder_is_gone() -> dict[str, str]:

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.processes import wait_until
+from support.processes import is_running, wait_until
 
 import ftray
 from ftray.base import system
@@ -78,7 +78,7 @@ def test_a_subprocess_that_ends_between_two_readings_does_not_count_the_shared_p
     def read_after_the_childs_end(path):
         if path.endswith("smaps_rollup"):
             os.kill(child, signal.SIGKILL)
-            wait_until(lambda: not process_bytes(child), 10, "the child ends")
+            wait_until(lambda: not is_running(child), 10, "the child ends")
         return read(path)
 
     monkeypatch.setattr(system, "read_kernel_file", read_after_the_childs_end)
