@@ -66,6 +66,18 @@ def _tune_garbage_collector(request: pytest.FixtureRequest) -> Iterator[None]:
     gc.set_threshold(GC_THRESHOLD)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _restore_environment() -> Iterator[None]:
+    """Libraries set variables in the test's process, as Dask's cluster sets the hash seed. Later modules' nodes would
+    inherit them."""
+    before = dict(os.environ)
+    yield
+    before.pop("PYTEST_CURRENT_TEST", None)
+    for name in os.environ.keys() - before.keys() - {"PYTEST_CURRENT_TEST"}:
+        del os.environ[name]
+    os.environ.update(before)
+
+
 @pytest.fixture(autouse=True)
 def _restore_log_levels() -> Iterator[None]:
     """Commands that run in the test's process raise these levels, which would hide warnings from later tests."""
