@@ -35,7 +35,7 @@ from mypy.types import (
 )
 
 REMOTE = "ftray.api.remote_function.remote"
-FUNCTION = "ftray.api.remote_function.RemoteFunction"
+FUNCTION = "ftray.api.task_function.RemoteFunction"
 CLASS = "ftray.api.actor.ActorClass"
 HANDLE = "ftray.api.actor_handles.ActorHandle"
 METHOD = "ftray.api.actor_handles.ActorMethod"

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.task_function import RemoteFunction
 
 __all__ = ["RemoteFunction"]

@@ -25,6 +25,7 @@ from ftray.api.calls.arguments import pack, serialize_watched
 from ftray.api.calls.options import (
     ACTOR_OPTIONS,
     DECLARED_METHOD_OPTIONS,
+    check_checkpoint,
     check_options,
     check_text,
     labels_of,
@@ -88,7 +89,12 @@ def method(*functions: Any, **options: Any) -> Any:
       Set `max_task_retries` too, which is 0 for an ordinary actor.
     - `retry_delay_s` (number; default: 0): as for a task, but only after an exception. Later calls run meanwhile.
     - `concurrency_group` (str; default: the default group): one of the actor's `concurrency_groups` to run in.
-    - `read_only` (bool; default: `False`): a durable actor saves nothing after such a call. `.options` cannot set this.
+    - `read_only` (bool; default: `False`): the method changes no state. A durable actor saves nothing after its calls,
+      and they are no part of the keys of checkpointed methods. `.options` cannot set this.
+    - `checkpoint` (bool; default: `False`): stores each result in the job's `checkpoint_dir`, as for a task. A later
+      call with the same arguments, of an actor with the same class and constructor's arguments, is skipped. `.options`
+      cannot set this.
+    - `checkpoint_version` (str or int; default: none): as for a task.
     - `generator_backpressure_num_objects` (int; default: 1,000): a generator pauses while this many of its items are
       unread; -1 is unlimited.
     - `enable_task_events` (bool; default: `True`): accepted for Ray's programs. Calls are always recorded.
@@ -107,6 +113,7 @@ def method(*functions: Any, **options: Any) -> Any:
         raise also(TypeError, ValueError, AssertionError)(*error.args) from None
 
     def mark(function: Any) -> Any:
+        check_checkpoint(options, function, f"the method {getattr(function, '__name__', function)}")
         getattr(function, "__func__", function).__ftray_method_options__ = options
         return function
 
@@ -165,7 +172,7 @@ class ActorClass(Makes[T, P]):
         placing_of(options, resource_needs(options, 0.0), f"the remote class {cls.__name__}")
         known = self._ftray_definition.facts or ClassFacts(cls)
         actor_facts.out_of_order(options, known.asynchronous, cls.__name__)
-        actor_facts.check_durable(options, known.asynchronous, cls.__name__)
+        actor_facts.check_durable(options, known, cls.__name__)
         if options.get("concurrency_groups"):
             actor_facts.check_groups(self._ftray_handle_facts(known))
 
@@ -221,11 +228,14 @@ class ActorClass(Makes[T, P]):
         actor_facts.check_groups(facts)
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
-        if core.checkpoints is not None:
-            from ftray.api.checkpoints.functions import export_actor, number_actor
+        if core.checkpoints is not None or known.checkpointed:
+            from ftray.api.checkpoints.functions import number_actor
+            from ftray.api.checkpoints.methods import export_actor
 
-            watched = export_actor(core, definition.cls, options)
-        info = self._ftray_exported(core) if watched is None else watched[0]
+            is_detached = _is_detached(core, options)
+            watched = export_actor(core, definition.cls, options, known.checkpointed, (args, kwargs), is_detached)
+            facts = msgspec.structs.replace(facts, checkpoints=b"" if watched is None else watched.key)
+        info = self._ftray_exported(core) if watched is None else watched.info
         lasting_class = facts.class_name if _may_rerun_constructor_on_another_cluster(core, options) else ""
         packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name, lasting_class)
         context = core.runtime.context()
@@ -244,7 +254,7 @@ class ActorClass(Makes[T, P]):
                 if watched is not None:
                     from ftray.api.checkpoints.evidence import describe_actor
 
-                    describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
+                    describe_actor(core, actor_id, watched.source, definition.cls, (args, kwargs))
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
                 core.functions.keep(info.function_id)
             made = core.actors.creation.create(
@@ -278,7 +288,7 @@ class ActorClass(Makes[T, P]):
             core.outbox.on_created(constructor, packed, observable, is_private)
         if kept:
             kept.clear()
-        handle: ActorHandle = ActorHandle(handle_ref, facts)
+        handle = _handle_of(handle_ref, facts)
         handle._ftray_calls.labels = labels_of(options)
         return handle
 
@@ -562,7 +572,15 @@ def _new_handle(
             core.runtime.table.register(object_id)
         core.runtime.tick_soon()  # Only a tick notices that an idle process has dropped the handle.
         core.runtime.flush()
-    return ActorHandle(ObjectRef(object_id, core.objects), facts)
+    return _handle_of(ObjectRef(object_id, core.objects), facts)
+
+
+def _handle_of(ref: ObjectRef[Any], facts: HandleFacts) -> ActorHandle:
+    if not facts.checkpoints:
+        return ActorHandle(ref, facts)
+    from ftray.api.checkpoints.methods import prepare_call
+
+    return ActorHandle(ref, facts, prepare_call)
 
 
 def current_actor(core: Core) -> ActorHandle:

@@ -6,6 +6,7 @@ actor's metadata (`actor_facts.py`). Pickling a handle pickles that reference, s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 import msgspec
@@ -29,13 +30,16 @@ from ftray.owner.tasks.records import FunctionInfo, TaskRecord
 if TYPE_CHECKING:
     from ftray.api.calls.typed import References, Several
 
+Prepare = Callable[..., Callable[[ActorCalls, TaskRecord, bytes], None] | None]
+"""Sees each call of an actor with checkpointed methods, and may return what submits it (`checkpoints/methods.py`)."""
+
 
 class _Method:
     """One method of one actor with its call options, shared by `ActorMethod` objects."""
 
     __slots__ = (
         "arity", "calls", "core", "facts", "handle_id", "info", "name", "needs_key", "num_returns", "options",
-        "retries", "was_checked",
+        "retries", "was_checked", "prepare",
     )  # fmt: skip
 
     def __init__(self, name: str, facts: MethodFacts, handle: ActorHandle, info: FunctionInfo | None = None) -> None:
@@ -55,6 +59,7 @@ class _Method:
         writes_durably = actor.durable and not (facts.read_only or actor.is_internal or name in _WITHOUT_EFFECT)
         self.needs_key = writes_durably and bool(config.warn_of_repeated_calls)
         """Whether a repeated call without an idempotency key gets a warning."""
+        self.prepare: Prepare | None = handle._ftray_prepare
         self.was_checked = False
         """Whether a call has checked if the whole job is repeated."""
 
@@ -101,8 +106,9 @@ class ActorHandle(Of[T_co]):
     _ftray_methods: dict[str, _Method] = {}
     """Cache of the methods called. The class-level value serves only handles created without `__init__`."""
 
-    def __init__(self, ref: ObjectRef[Any], facts: HandleFacts) -> None:
+    def __init__(self, ref: ObjectRef[Any], facts: HandleFacts, prepare: Prepare | None = None) -> None:
         self._ftray_ref = ref
+        self._ftray_prepare = prepare
         self._ftray_facts = facts
         core = get_core()
         self._ftray_core = core
@@ -142,7 +148,8 @@ class ActorHandle(Of[T_co]):
         return sorted({*super().__dir__(), *self._ftray_facts.methods} - {*BUILTIN_METHODS})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _load_handle, (self._ftray_ref, msgspec.msgpack.encode(self._ftray_facts))
+        arguments = self._ftray_ref, msgspec.msgpack.encode(self._ftray_facts)
+        return _load_handle, arguments if self._ftray_prepare is None else (*arguments, self._ftray_prepare)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ActorHandle) and task_id_of(other._ftray_ref._id) == task_id_of(self._ftray_ref._id)
@@ -159,8 +166,8 @@ class ActorHandle(Of[T_co]):
         return f"Actor({self._ftray_facts.class_name}, {self._actor_id}{state})"
 
 
-def _load_handle(ref: ObjectRef[Any], facts: bytes) -> ActorHandle:
-    return ActorHandle(ref, msgspec.msgpack.decode(facts, type=HandleFacts))
+def _load_handle(ref: ObjectRef[Any], facts: bytes, prepare: Prepare | None = None) -> ActorHandle:
+    return ActorHandle(ref, msgspec.msgpack.decode(facts, type=HandleFacts), prepare)
 
 
 def _load_method(handle: ActorHandle, name: str, facts: bytes, idempotency_key: str = "") -> ActorMethod:
@@ -257,6 +264,7 @@ class ActorMethod(Method[P, R]):
         follow = None
         if core.on_actor_call is not None and not method.facts.read_only:
             follow = core.on_actor_call(core, method.calls.actor_id, handle._ftray_facts, method.name)
+        submit = method.prepare and method.prepare(handle, method.name, method.facts, context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs, method.info.name) if args or kwargs else NOTHING
         count = method.num_returns
         task_id = method.calls.latest_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -282,7 +290,7 @@ class ActorMethod(Method[P, R]):
             task.actor = method.calls
             if earlier := core.outbox.results_of_earlier_run(task, data):
                 return earlier
-        core.actors.submit(method.calls, task, data)
+        (submit or core.actors.submit)(method.calls, task, data)
         if follow is not None:
             with core.runtime.lock:
                 follow(task)

@@ -27,7 +27,7 @@ from ftray.owner.shell.objects.refs import ObjectRef, check_current
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass, ActorMethod
-    from ftray.api.remote_function import RemoteFunction
+    from ftray.api.task_function import RemoteFunction
 
 _numbers = itertools.count()
 _SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))

@@ -25,7 +25,7 @@ PICKLED_AS = {
     "ftray.base.serialization.polars_frames": "ftray.serialization.polars_frames",
     "ftray.base.wire.metrics": "ftray.wire.metrics",
     "ftray.api.checkpoints.evidence": "ftray.api.checkpoint_evidence",
-    "ftray.api.checkpoints.functions": "ftray.api.checkpointing",
+    "ftray.api.checkpoints.runner": "ftray.api.checkpointing",
     "ftray.features.checkpoints.requests": "ftray.checkpoints.requests",
     "ftray.features.checkpoints.session": "ftray.checkpoints.session",
     "ftray.features.durable.pickling.actor_state": "ftray.serialization.actor_state",

@@ -20,7 +20,7 @@ def extend_running_job() -> None:
         return
     environment = decode(core.runtime.environment)
     if environment.env_vars().get(HOOKS_VARIABLE) != hooks:
-        from ftray.api.remote_function import RemoteFunction  # A worker that is being set up does not get here.
+        from ftray.api.task_function import RemoteFunction  # A worker that is being set up does not get here.
 
         core.runtime.environment = encode(merge(environment, {"env_vars": {HOOKS_VARIABLE: hooks}}))
         for each in gc.get_objects():  # This happens once in a process, whereas a registry would cost every call.

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from ftray.base import system
@@ -15,6 +17,8 @@ from ftray.features.cluster_core import ClusterCore
 from ftray.features.core import Core, set_core
 from ftray.features.durable.caller.keeping import KeptReferences
 from ftray.features.succession.worker.crashed_callers import CrashedCallers
+from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
+from ftray.owner.shell.gcs_queries import ask_gcs
 from ftray.owner.shell.runtime import log_delivery
 from ftray.owner.shell.runtime.start import WorkerStart
 from ftray.store.private_maps import libc
@@ -57,6 +61,7 @@ def worker_main(start: WorkerStart) -> None:
         partial(_start_tracing, core),
         partial(_start_durable, core),
         partial(_hand_over, core),
+        partial(_watch_setup_hook, core),
     )
     core.callers = CrashedCallers(core.runtime, execution.state, execution.receiver, core.objects)
     core.raylet.router.register_with_payload(BecomeSuccessor, partial(_become_successor, core, execution))
@@ -68,6 +73,21 @@ def _start_tracing(core: Core, execution: Execution) -> None:
     from ftray.features.tracing import trace_worker
 
     trace_worker(core.runtime, core.raylet, execution.functions.task_name)
+
+
+@contextmanager
+def _watch_setup_hook(core: Core) -> Iterator[None]:
+    """In a job with checkpoints, the hook's files count for all calls of this worker."""
+    what = "reading the job's checkpoint directory"
+    if ask_gcs(core, what, core.gcs.read_kv, CHECKPOINT_JOBS, core.runtime.job_id) is None:
+        yield
+        return
+    from ftray.features.checkpoints.session import checkpoints_of
+
+    tracer = checkpoints_of(core).tracer
+    tracer.prepare(watches=True)
+    yield
+    tracer.keep_files()
 
 
 def _start_durable(core: Core, execution: Execution, spec: ActorCreation, load: LoadArguments) -> ActorMode:

@@ -234,7 +234,7 @@ def _check_tasks_per_child(count: object, context: Any) -> None:
 
 
 def _check_callable(fn: Any) -> None:
-    if isinstance(fn, getattr(sys.modules.get("ftray.api.remote_function"), "RemoteFunction", ())):
+    if isinstance(fn, getattr(sys.modules.get("ftray.api.task_function"), "RemoteFunction", ())):
         raise TypeError(f"{fn!r} is a remote function: call .remote(...), or give the executor its .__wrapped__")
     if not callable(fn):
         raise TypeError(f"an executor calls functions, but {fn!r:.80} is {type(fn).__name__}, which cannot be called")

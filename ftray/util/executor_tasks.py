@@ -36,7 +36,7 @@ from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
 from ftray.api.objects import put
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.task_function import RemoteFunction
 from ftray.base import system
 from ftray.base.serialization.by_value import share_globals
 from ftray.base.serialization.codec import serialize_function

@@ -6,6 +6,7 @@ Role: wiring, in workers. No component refers to `Execution`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -56,8 +57,8 @@ if TYPE_CHECKING:
 class Execution(Feature):
     """The executing components of one worker. Built in its main thread, and attached to its owner.
 
-    The features above supply `start_tracing`, `start_durable`, and `hand_over`, which leaves this worker's objects to a
-    successor."""
+    The features above supply `start_tracing`, `start_durable`, `hand_over`, which leaves this worker's objects to a
+    successor, and `around_hook`, which encloses the user's setup hook."""
 
     def __init__(
         self,
@@ -67,6 +68,7 @@ class Execution(Feature):
         start_tracing: Callable[[Execution], None],
         start_durable: Callable[[Execution, messages.ActorCreation, LoadArguments], ActorMode],
         hand_over: Callable[[Execution], None],
+        around_hook: Callable[[], AbstractContextManager[None]],
     ) -> None:
         runtime = owner.runtime
         raylet = owner.raylet
@@ -155,7 +157,15 @@ class Execution(Feature):
             deferred,
         )
         setup = JobSetup(
-            runtime, raylet, functions, output, libraries, directory, receiver.post, partial(start_tracing, self)
+            runtime,
+            raylet,
+            functions,
+            output,
+            libraries,
+            directory,
+            receiver.post,
+            partial(start_tracing, self),
+            around_hook,
         )
         self.host = host = ActorHost(
             runtime,

@@ -47,6 +47,7 @@ class Project:
         self.folder = folder / "project"
         self.checkpoints = folder / "checkpoints"
         self.stamps: set[int] = set()
+        self.variables: dict[str, str] = {}
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -60,7 +61,7 @@ class Project:
         log = self.folder.with_name("log")
         variables = {
             "TEST_CLUSTER": self.address, "TEST_RESULTS": str(results),
-            "FTRAY_CHECKPOINT_DIR": "" if fresh else str(self.checkpoints),
+            "FTRAY_CHECKPOINT_DIR": "" if fresh else str(self.checkpoints), **self.variables,
         }  # fmt: skip
         print(json.dumps([str(self.folder), arguments, variables, str(log)]), file=self._drivers.stdin, flush=True)
         assert self._drivers.stdout.readline() == "0\n", log.read_text()

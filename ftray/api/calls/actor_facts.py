@@ -41,6 +41,7 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     """The method is declared not to change the state. False in the handles of earlier releases."""
     accept_differences: bool = False
     retry_delay_s: float = 0.0
+    checkpoint: bool = False
 
     def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
         """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
@@ -59,6 +60,8 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
             changes["name"] = options["name"]
         if options.get("read_only"):
             changes["read_only"] = True
+        if options.get("checkpoint"):
+            changes["checkpoint"] = True
         if options.get("accept_differences") is not None:
             changes["accept_differences"] = options["accept_differences"]
         if (ahead_max := backpressure_limit(options, -1)) >= 0:
@@ -91,6 +94,8 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     durable: bool = False
     is_internal: bool = False
     """Whether ftray makes the actor's calls, so that a user cannot give them options."""
+    checkpoints: bytes = b""
+    """The actor's key, if the results of some methods are stored (`api/checkpoints/methods.py`)."""
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
@@ -117,6 +122,11 @@ class ClassFacts:
     def methods(self) -> dict[str, MethodFacts]:
         """The remotely callable methods."""
         return _method_table(self._cls, self._members)
+
+    @functools.cached_property
+    def checkpointed(self) -> dict[str, MethodFacts]:
+        """The methods with `checkpoint=True`."""
+        return {name: facts for name, facts in self.methods.items() if facts.checkpoint}
 
     @functools.cached_property
     def arity(self) -> Arity:
@@ -175,7 +185,7 @@ def unknown_group(group: str, what: str, groups: tuple[str, ...]) -> ValueError:
     return ValueError(f"the actor of {what} has no concurrency group {group!r}: {known}")
 
 
-def check_durable(options: Mapping[str, Any], asynchronous: bool, class_name: str) -> None:
+def check_durable(options: Mapping[str, Any], known: ClassFacts, class_name: str) -> None:
     """Raises ValueError if the options of a durable actor contradict each other."""
     what = f"the remote class {class_name}"
     if not options.get("durable"):
@@ -183,6 +193,12 @@ def check_durable(options: Mapping[str, Any], asynchronous: bool, class_name: st
             if options.get(name) is not None and options.get("durable") is None:
                 raise ValueError(f"{name} of {what} is an option of durable actors: add durable=True")
         return
+    if known.checkpointed:
+        raise ValueError(
+            f"durable=True of {what} cannot be combined with checkpoint=True of its method {min(known.checkpointed)}: "
+            "a skipped call would leave the state out of date. Remove one of the two."
+        )
+    asynchronous = known.asynchronous
     concurrency = options.get("max_concurrency")
     if options.get("concurrency_groups"):
         cause = "concurrency_groups"

@@ -89,7 +89,7 @@ _COMMON_METHOD_OPTIONS = frozenset(
     )
 )
 METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"idempotency_key"}
-DECLARED_METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"read_only"}
+DECLARED_METHOD_OPTIONS = _COMMON_METHOD_OPTIONS | {"read_only", "checkpoint", "checkpoint_version"}
 """The options of `ftray.method`. A caller cannot declare that a method only reads."""
 
 
@@ -98,8 +98,8 @@ TASK_ONLY_OPTIONS = {
     "copies": "let a method return ftray.put(value, copies=...), or make the actor durable to keep its state",
     "timeout_s": "ending a call would kill the actor. Use ftray.get(ref, timeout=...), and then ftray.kill",
     "priority": "an actor runs a caller's calls in order; give urgent ones a concurrency group of their own",
-    "checkpoint": "its results depend on its state: keep that with durable=True, or move the work into a task",
-    "checkpoint_version": "its results depend on its state, and are not checkpointed",
+    "checkpoint": "mark a method with @ftray.method(checkpoint=True), or keep the state with durable=True",
+    "checkpoint_version": "mark a method with @ftray.method(checkpoint=True, checkpoint_version=...)",
 }
 """Task-only option -> the reason why actors lack it."""
 
@@ -304,7 +304,7 @@ def check_task_options(options: Mapping[str, Any], function: Any, what: str) -> 
     """Checks each option of a remote function, and their combination. Raises TypeError or ValueError."""
     check_options(options, TASK_OPTIONS, what)
     _check_speculative(options, function, what)
-    _check_checkpoint(options, function, what)
+    check_checkpoint(options, function, what)
 
 
 def _check_speculative(options: Mapping[str, Any], function: Any, what: str) -> None:
@@ -321,7 +321,7 @@ def _check_speculative(options: Mapping[str, Any], function: Any, what: str) -> 
         )
 
 
-def _check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
+def check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
     """Raises ValueError for a checkpointed task without a fixed number of results, or a version without one."""
     if options.get("checkpoint_version") is not None and options.get("checkpoint") is None:
         raise UsageValueError(f"checkpoint_version of {what} is an option of checkpointed tasks: add checkpoint=True")

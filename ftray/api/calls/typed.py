@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
     from ftray.api.actor_handles import ActorHandle
     from ftray.api.generators import ObjectRefGenerator
-    from ftray.api.remote_function import RemoteFunction
+    from ftray.api.task_function import RemoteFunction
     from ftray.owner.shell.objects.refs import ObjectRef
 
     P = ParamSpec("P", default=...)

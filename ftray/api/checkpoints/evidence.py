@@ -26,6 +26,7 @@ from ftray.base.pickled_names import stable_name
 from ftray.base.wire.placement import is_driver_node, labels_of
 from ftray.features.checkpoints.evidence import HOOK, Evidence, Surroundings, differences
 from ftray.features.checkpoints.fingerprint import Fingerprinter, SessionBoundError, UnstableError, combine
+from ftray.features.checkpoints.formats import KEY_BYTES
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.reach import Reach
 from ftray.features.checkpoints.reporter import Fact, Reporter, Source
@@ -63,6 +64,11 @@ def substitute(inputs: list[bytes] | None, value: Any, first_release: bool = Fal
         return "reference", len(inputs)
     if issubclass(kind, ActorHandle) and value._ftray_facts.durable and not first_release:
         return "durable actor", value._ftray_ref.binary()
+    if issubclass(kind, ActorHandle) and value._ftray_facts.checkpoints:
+        identity = value._ftray_facts.checkpoints[:KEY_BYTES]
+        state = checkpoints_of(get_core()).actor_states.get(value._ftray_calls.actor_id, b"")
+        if isinstance(state, bytes):
+            return "actor", identity, state
     if issubclass(kind, ActorHandle | ActorMethod):
         raise SessionBoundError("an actor handle")
     if issubclass(kind, Bundles):
@@ -94,7 +100,10 @@ def reporter_of(core: Core) -> Reporter | None:
     """None in the simulator, whose processes share their modules."""
     checkpoints = checkpoints_of(core)
     if checkpoints.reporter is None and system.owns_interpreter:
-        checkpoints.reporter = Reporter(core.runtime, checkpoints.requests, _fact_about)
+        tracer = checkpoints.tracer
+        checkpoints.reporter = Reporter(
+            core.runtime, checkpoints.requests, _fact_about, tracer.unwatched, tracer.arrived.add
+        )
     return checkpoints.reporter
 
 

@@ -13,11 +13,12 @@ import msgspec
 from ftray.api.calls.actor_facts import HandleFacts
 from ftray.api.checkpoints.evidence import LOOKING, NODES_PROBED_MAX, MakeRemote, nodes_for, start_probe
 from ftray.base import system
+from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
 from ftray.features.checkpoints.footprints.checks import FootprintChecks, has_uploads
 from ftray.features.checkpoints.footprints.contents import status_of
-from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status
 from ftray.features.checkpoints.ledger import Site
+from ftray.features.checkpoints.requests import Address
 from ftray.features.checkpoints.session import checkpoints_of
 from ftray.features.core import Core, get_core
 from ftray.gcs.state.namespaces import ACTOR_RESTORES
@@ -36,7 +37,7 @@ def on_actor_call(core: Core, actor_id: bytes, facts: HandleFacts, method: str) 
     block and be interrupted. Returns what is to be given the call once it is submitted, under the lock."""
     tracer = checkpoints_of(core).tracer
     trace = tracer.current()
-    if trace is None or method == "__ftray_ready__":
+    if trace is None or method == "__ftray_ready__" or (method in facts.methods and facts.methods[method].checkpoint):
         return None
     if (actor := tracer.actors.get(actor_id)) is None:
         if len(tracer.actors) >= ACTORS_MAX:
@@ -62,15 +63,15 @@ def _describe(core: Core, actor_id: bytes, facts: HandleFacts) -> Actor:
         name=record.name,
         namespace="" if record.namespace == core.runtime.namespace else record.namespace,
         detached=record.detached,
-        driver=record.owner_worker_id if record.owner_worker_id == _driver_of(core) else b"",
+        driver=record.owner_worker_id if record.owner_worker_id == _driver_of(core).worker_id else b"",
         restore=_last_restore(core, actor_id) if facts.durable else b"",
     )
 
 
-def _driver_of(core: Core) -> bytes:
+def _driver_of(core: Core) -> Address:
     job = checkpoints_of(core).job
     assert job is not None
-    return job.driver.worker_id
+    return job.driver
 
 
 def _last_restore(core: Core, actor_id: bytes) -> bytes:
@@ -79,27 +80,39 @@ def _last_restore(core: Core, actor_id: bytes) -> bytes:
 
 def examine_files(files: bytes) -> bytes:
     """The `Status` of each of the encoded files on this node. Runs as a task."""
-    core = get_core()
-    roots = checkpoints_of(core).tracer.roots or Roots(core.runtime.directory.home)
+    roots = checkpoints_of(get_core()).tracer.roots()
     return bytes(status_of(file, roots) for file in msgspec.msgpack.decode(files, type=list[File]))
 
 
-def checks_for(core: Core, make_remote: MakeRemote, site: bytes) -> FootprintChecks:
+def terms_of(core: Core, function: str) -> Terms:
+    found = checkpoints_of(core).requests.ask(_driver_of(core), "terms", function)
+    return Terms(core.runtime.worker_id) if found is None else msgspec.msgpack.decode(found, type=Terms)
+
+
+def checks_for(core: Core, make_remote: MakeRemote, function: str, site: bytes) -> FootprintChecks:
     checkpoints = checkpoints_of(core)
     runtime = core.runtime
     assert checkpoints.handoff is not None
-    roots = None
-    if runtime.config.watch_checkpoint_files:
-        roots = checkpoints.tracer.roots or Roots(runtime.directory.home)
+    roots = checkpoints.tracer.roots() if runtime.config.watch_checkpoint_files else None
     is_uploaded = runtime.is_driver and has_uploads(runtime.environment)
-    cluster = _Cluster(core, make_remote)
-    return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs)
+    cluster = _Cluster(core, make_remote, function)
+    terms = terms_of(core, function)
+    return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs, terms)
 
 
 class _Cluster:
-    def __init__(self, core: Core, make_remote: MakeRemote) -> None:
+    def __init__(self, core: Core, make_remote: MakeRemote, function: str) -> None:
         self._core = core
         self._make_remote = make_remote
+        self._function = function
+
+    def runs_tasks_here(self) -> bool:
+        core = self._core
+        return not core.runtime.endpoint or core.runtime.node_id.hex() in nodes_for(core, Site(("CPU",)))
+
+    def compared_aftermath(self) -> Aftermath:
+        found = checkpoints_of(self._core).requests.ask(_driver_of(self._core), "compare_aftermath", self._function)
+        return Aftermath() if found is None else msgspec.msgpack.decode(found, type=Aftermath)
 
     def why_lost(self, actor: Actor) -> str:
         """Why a write to the actor may be missing now; empty if it is still there."""
@@ -109,7 +122,7 @@ class _Cluster:
         else:
             record = ask_gcs(core, LOOKING, core.gcs.actor, actor.actor_id)
         is_alive = record is not None and record.actor_id == actor.actor_id and record.state != ActorState.DEAD
-        if not is_alive or actor.driver not in (b"", _driver_of(core)):
+        if not is_alive or actor.driver not in (b"", _driver_of(core).worker_id):
             return f"the durable actor {actor.shown()} is no longer the one that was written to"
         if _last_restore(core, actor.actor_id) != actor.restore:
             return f"the durable actor {actor.shown()} was restored from a backup, which may lack what was written"

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from ftray.api.checkpoints.evidence import caller_of, probe
-from ftray.api.checkpoints.footprints import checks_for
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.checkpoints.footprints import checks_for, terms_of
+from ftray.api.task_function import RemoteFunction
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.footprints import records
-from ftray.features.checkpoints.footprints.records import EMPTY, Footprint, Union
+from ftray.features.checkpoints.footprints.records import EMPTY, Footprint
 from ftray.features.checkpoints.formats import KEY_BYTES, Record
 from ftray.features.checkpoints.ledger import auxiliary_key
 from ftray.features.checkpoints.session import Checkpoints, checkpoints_of, untimed
@@ -45,7 +47,8 @@ def commit_basis(core: Core, function: str | None) -> bytes:
     if trace is None:
         return basis
     if news != EMPTY:
-        link = (trace.last_link or _NO_LINK) + records.encode(news)
+        job = terms_of(core, function).job if news.unchecked else b""
+        link = (trace.last_link or _NO_LINK) + records.encode(replace(news, job=job))
         trace.last_link = auxiliary_key(link)
         ask("commit", function, trace.last_link, formats.encode_record(Record([link])))
     return basis + b"+" + trace.last_link if trace.last_link else basis
@@ -84,8 +87,10 @@ def _adopt_footprint(core: Core, function: str, link: bytes, is_of_earlier_run: 
     if (trace := checkpoints.tracer.current()) is None:
         return "its files and actors cannot be checked here"
     footprint = _read_links(checkpoints, function, link)
-    if is_of_earlier_run and (why := checks_for(core, RemoteFunction, trace.site).check([footprint])[0]):
-        return why
+    if is_of_earlier_run:
+        checks = checks_for(core, RemoteFunction, function, trace.site)
+        if why := checks.check([(b"", footprint)])[0]:
+            return why
     with core.runtime.lock:
         trace.add(footprint)
     for caveat in records.caveats_of(footprint) if is_of_earlier_run else ():
@@ -96,12 +101,12 @@ def _adopt_footprint(core: Core, function: str, link: bytes, is_of_earlier_run: 
 
 def _read_links(checkpoints: Checkpoints, function: str, key: bytes) -> Footprint:
     assert checkpoints.job is not None
-    union = Union()
+    links = []
     while key != _NO_LINK:
         content = checkpoints.requests.ask(checkpoints.job.driver, "lookup", function, key)
         values = [] if content is None else formats.decode_record(content).values
         if len(values) != 1 or not isinstance(values[0], bytes) or auxiliary_key(values[0]) != key:
             return Footprint(doubt="the record of its files and actors is missing")
         key = values[0][:KEY_BYTES]
-        union.add(records.decode(values[0][KEY_BYTES:]))
-    return union.footprint()
+        links.append(records.decode(values[0][KEY_BYTES:]))
+    return replace(records.joined(links[::-1]), job=next((link.job for link in links if link.job), b""))

@@ -24,7 +24,7 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.owner.shell.rpc.function_table": ("ftray.compat.patches.arguments:accept_large_functions",),
     "ftray.owner.shell.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
     "ftray.owner.shell.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
-    "ftray.api.remote_function": (
+    "ftray.api.task_function": (
         "ftray.compat.patches.private_attributes:add_to_functions",
         "ftray.compat.patches.unsupported_options:accept_in_functions",
     ),

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from ftray.api.context import get_node_ip_address, get_runtime_context
 from ftray.api.entry import running_core
 from ftray.api.lifecycle import current_session
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.task_function import RemoteFunction
 from ftray.base.ids import ActorID, JobID, NodeID, WorkerID
 from ftray.base.serialization.codec import serialize
 from ftray.base.serialization.pickler import registered

@@ -6,12 +6,18 @@ Role: shell around `ledger.py` and `tally.py`, under the runtime's lock. Request
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
+
+import msgspec
 
 from ftray.base import system
 from ftray.base.wire.reactor import Reactor
 from ftray.features.checkpoints import formats
+from ftray.features.checkpoints.footprints import records as footprints
+from ftray.features.checkpoints.footprints.aftermath import AFTERMATH_KEY, Terms
+from ftray.features.checkpoints.footprints.aftermaths import Aftermaths
+from ftray.features.checkpoints.footprints.records import Footprint
 from ftray.features.checkpoints.formats import Record
 from ftray.features.checkpoints.ledger import NOTHING, SIMULATED, Ledger
 from ftray.features.checkpoints.run_recorder import RunRecorder
@@ -25,11 +31,25 @@ NOTICE_MS = 10_000.0
 
 
 class Bookkeeper:
-    def __init__(self, reactor: Reactor, service: CheckpointService, records_run: bool) -> None:
+    """`terms` gives those of this job, without an aftermath."""
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        service: CheckpointService,
+        records_run: bool,
+        aftermaths: Aftermaths,
+        terms: Callable[[], Terms],
+    ) -> None:
+        self._aftermaths = aftermaths
+        self._terms = terms
+        self._sleepers: dict[bytes, list[Reply] | None] = {}
+        """By actor: the requests that wait until a call needs it; None once one has."""
         self._reactor = reactor
         self._service = service
         self._ledger = ledger = Ledger()
         self._tally = Tally()
+        self.unmarked = self._tally.unmarked
         self.recorder = RunRecorder(service.store.directory) if records_run and system.owns_interpreter else None
         self._profiles: dict[str, bytes] = {}
         self._noticed = False
@@ -40,6 +60,8 @@ class Bookkeeper:
             "call": ledger.on_call,
             "count": self.count,
             "caveat": self._tally.add_caveat,
+            "used": lambda function, key, content: self.on_used(function, key, footprints.decode(content), False),
+            "wake": self._wake,
         }
 
     def request(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
@@ -54,6 +76,15 @@ class Bookkeeper:
             if self.recorder is not None and self._service.store.relies_on_listing():
                 self.recorder.start()  # The profile's lookup reads the logs, which no prune may change afterwards.
             self._find_profile(arguments[0], reply)
+        elif operation == "terms":
+            self._find_terms(arguments[0], reply)
+        elif operation == "compare_aftermath":
+            self._service.submit(lambda: msgspec.msgpack.encode(self._aftermaths.compare(arguments[0])), reply)
+        elif operation == "sleep":
+            if self._service.store.was_empty() or (sleepers := self._sleepers.setdefault(arguments[0], [])) is None:
+                reply(b"")
+            else:
+                sleepers.append(reply)
         elif operation == "commit_result":
             function, key, content, source = arguments
             self.commit(function, key, formats.decode_record(content), source, reply)
@@ -76,9 +107,35 @@ class Bookkeeper:
         else:
             self._service.request("lookup", (function, profile_key(function)), found)
 
+    def _find_terms(self, function: str, reply: Reply) -> None:
+        terms = self._terms()
+        if self._service.store.had_logs(function) and system.owns_interpreter:
+            read = self._aftermaths.read
+            self._service.submit(lambda: msgspec.msgpack.encode(Terms(terms.job, terms.trusts, read(function))), reply)
+        else:
+            reply(msgspec.msgpack.encode(terms))
+
+    def _wake(self, actor_id: bytes) -> None:
+        sleepers, self._sleepers[actor_id] = self._sleepers.get(actor_id), None
+        for reply in sleepers or ():
+            reply(b"")
+
+    def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool) -> None:
+        """A call with files has run, or is reused."""
+        for name, record in self._aftermaths.on_used(function, key, footprint, has_run):
+            self._commit_all(name, [(AFTERMATH_KEY, record)], lambda result: None)
+
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
-        record.evidence, records = self._basis_of(function, source)
-        self._commit_all(function, [*records, (key, record)], reply)
+        if record.footprint and (footprint := footprints.decode(record.footprint)).files:
+            self.on_used(function, key, footprint, has_run=True)
+        record.evidence, bases = self._basis_of(function, source)
+        self._commit_all(function, [*bases, (key, record)], reply)
+
+    def store_aftermaths(self, is_finished: bool) -> None:
+        """Call it without the lock, when the job ends."""
+        for function, record in self._aftermaths.close(is_finished) if system.owns_interpreter else ():
+            with self._reactor.lock:
+                self._commit_all(function, [(AFTERMATH_KEY, record)], lambda result: None)
 
     def _commit_basis(self, function: str, source: bytes, reply: Reply) -> None:
         """Answers with the basis of what the source has done so far, once its records are durable."""

@@ -5,8 +5,9 @@ Role: shell, under the runtime's lock unless noted. A call passes these steps:
     identify its inputs -> look up its key -> check the record's evidence and footprint -> complete it from the record
                                            -> run it -> commit its results -> deliver them
 
-It is DEFERRED before it runs and RETURNED afterwards, and can be cancelled and listed like any task. A step that finds
-it in another state does nothing. Whatever goes wrong with a checkpoint, the call runs and delivers its results.
+It is DEFERRED before it runs, or holds its place in its actor's queue, and is RETURNED afterwards. It can be cancelled
+and listed like any task. A step that finds it in another state does nothing. Whatever goes wrong with a checkpoint, the
+call runs and delivers its results.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from ftray.features.checkpoints import formats, results
 from ftray.features.checkpoints.bookkeeper import Bookkeeper
 from ftray.features.checkpoints.fingerprint import combine
 from ftray.features.checkpoints.footprints import records as footprints
+from ftray.features.checkpoints.footprints.aftermath import unchecked
 from ftray.features.checkpoints.footprints.checks import FootprintChecks
 from ftray.features.checkpoints.footprints.records import Footprint
 from ftray.features.checkpoints.footprints.traces import Tracer
@@ -43,18 +45,14 @@ from ftray.owner.features import Feature
 from ftray.owner.references.objects import INLINE, PENDING
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Answer, block
+from ftray.owner.shell.submission.actor_submitter import ActorSubmitter
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.shell.submission.task_submitter import TaskSubmitter
 from ftray.owner.tasks.held_results import Holds
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import DEFERRED, ENDED
 
-UNVERIFIED = (
-    "some checkpoints are from an earlier release of ftray, and cannot be verified: they are used if their functions "
-    "and arguments are the same, even if modules, packages or variables that they have used are not. If those have "
-    "changed, delete them with `ftray checkpoints delete`"
-)
-UNTRACED = "run under an earlier release of ftray, which recorded neither files nor calls of actors"
+OF_EARLY_RELEASE = "its result is from a release before 0.3.0"
 
 
 class Key(NamedTuple):
@@ -134,6 +132,8 @@ class CheckpointedCalls(Feature):
         identities: Identities,
         tasks: TaskManager,
         submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        wake: Callable[[Address, bytes], None],
         handoff: Handoff,
         store_copies: StoreCopies,
         first_identities: Identities,
@@ -148,6 +148,8 @@ class CheckpointedCalls(Feature):
         self._identities = identities
         self._tasks = tasks
         self._submitter = submitter
+        self._actors = actors
+        self._wake = wake
         self._handoff = handoff
         self._store_copies = store_copies
         self._first_identities = first_identities
@@ -165,10 +167,8 @@ class CheckpointedCalls(Feature):
 
     def warn(self, function: str, topic: str, why: str) -> None:
         """The driver logs one warning for each function and topic."""
-        self._say(function, topic, f"{function} is not checkpointed, and will run again in a later run: {why}")
-
-    def _say(self, function: str, topic: str, text: str) -> None:
         if (function, topic) not in self._warned:
+            text = f"{function} is not checkpointed, and will run again in a later run: {why}"
             self._warned.add((function, topic))
             if self._store is not None:
                 self._store.warn(function, topic, text)
@@ -181,10 +181,16 @@ class CheckpointedCalls(Feature):
         """Adds the returns, as `TaskSubmitter.submit` does. Not under the lock. In the driver, a stored call whose
         inputs are identified is complete on return."""
         runtime = self._runtime
+        task = call.task
         if call.inputs:
             self._identities.hash_ready(call.inputs)
+        if task.actor is not None:
+            task.awaits_commit = True
+            self._actors.submit(task.actor, task, call.payload)
+            call.payload = task.frame or task.args
         with runtime.lock:
-            self._submitter.defer(call.task, call.payload, "waits for its arguments, to look up its checkpoint")
+            if task.actor is None:
+                self._submitter.defer(task, call.payload, "waits for its arguments, to look up its checkpoint")
             identities = self._identities.get_all(call.inputs) if self._store is not None else None
             if identities is None:
                 self._identities.request_all(call.inputs, call.function.hash_remotely, partial(self._look_up, call))
@@ -257,10 +263,15 @@ class CheckpointedCalls(Feature):
         self._requests.send(self._job.driver, "lookup", (call.function.name, key), answered)
 
     def _is_deferred(self, call: Call) -> bool:
-        return call.task.state is DEFERRED and not self._runtime.closed
+        task = call.task
+        is_waiting = task.state is DEFERRED if task.actor is None else task.awaits_commit and task.state is not ENDED
+        return is_waiting and not self._runtime.closed
 
     def _on_record(self, call: Call, record: Record | None, footprint_holds: bool = False) -> None:
         function = call.function
+        if not function.checks.is_ready:
+            function.checks.request(b"", footprints.EMPTY, lambda why: self._on_record(call, record))
+            return
         if record is None:
             if function.first_key is not None and call.key and self._is_deferred(call):
                 self._look_up_first(call, function.first_key)
@@ -271,12 +282,13 @@ class CheckpointedCalls(Feature):
         if why is not None and (why or footprint_holds or not record.footprint):
             self._decide(call, record, why)
         elif self._is_deferred(call):
-            self._tasks.table.park(call.task, DEFERRED, "waits until its stored result has been checked")
+            if call.task.actor is None:
+                self._tasks.table.park(call.task, DEFERRED, "waits until its stored result has been checked")
             if why is None:
                 function.verdicts.request(record.evidence, partial(self._on_record, call, record, footprint_holds))
             else:
                 call.footprint = footprints.decode(record.footprint)
-                function.checks.request(call.footprint, partial(self._decide, call, record))
+                function.checks.request(call.key, call.footprint, partial(self._decide, call, record))
 
     def _look_up_first(self, call: Call, first: Key) -> None:
         """Looks a call up under the key of the first release. A result that is found there keeps that key as its
@@ -284,7 +296,7 @@ class CheckpointedCalls(Feature):
         hashed = [object_id for object_id in call.inputs if object_id in self._identities.by_content]
 
         def found(key: bytes, record: Record | None) -> None:
-            if record is not None and len(record.values) == call.task.num_returns:
+            if record is not None and len(record.values) == call.task.num_returns and not _why_untrusted(call, record):
                 call.key = key
             self._decide(call, record, call.function.history.why_missing if record is None else REUSED)
 
@@ -300,28 +312,36 @@ class CheckpointedCalls(Feature):
         """Completes a call from its record, unless there is a reason why not."""
         if not self._is_deferred(call):
             return
+        why = why or _why_untrusted(call, record)
         if record is None or why or len(record.values) != call.task.num_returns:
             self._count(call, why or NOT_STORED)
             self.run(call)
             return
-        if not record.evidence:
-            self._say("", "unverified", UNVERIFIED)
-        elif record.footprint is None:
-            self._add_caveats(call, [UNTRACED])
+        if record.footprint is None:
+            self._on_reused(call, Footprint(unchecked=OF_EARLY_RELEASE))
         elif record.footprint:
-            footprint = call.footprint
-            if footprint.actors or footprint.caveats:
-                self._add_caveats(call, footprints.caveats_of(footprint))
-            if self._tracer.traces:
-                self._tracer.on_subtask(call.task.task_id, call.function.checks.site, footprint)
+            self._on_reused(call, call.footprint)
+        if (queue := call.task.actor) is not None:
+            queue.take_out(call.task)
+            self._actors.pump(queue)
         self._tasks.table.move(call.task, ENDED)
         self._count(call, REUSED)
         self._resolve(call, record, ran=False)
         self._tasks.release(call.task)
 
-    def _add_caveats(self, call: Call, caveats: list[str]) -> None:
-        for caveat in caveats:
-            self._requests.send(self._job.driver, "caveat", (call.function.name, caveat), lambda result: None)
+    def _on_reused(self, call: Call, footprint: Footprint) -> None:
+        function = call.function
+        terms = function.checks.terms
+        if footprint.actors or footprint.caveats or footprint.unchecked or terms.aftermath.shared:
+            for caveat in footprints.caveats_of(footprint) + terms.caveats_of(footprint):
+                self._requests.send(self._job.driver, "caveat", (function.name, caveat), lambda result: None)
+        if footprint.files and self._bookkeeper is not None:
+            self._bookkeeper.on_used(function.name, call.key, footprint, has_run=False)
+        elif footprint.files:
+            used = function.name, call.key, footprints.encode(footprint)
+            self._requests.send(self._job.driver, "used", used, lambda result: None)
+        if self._tracer.traces:
+            self._tracer.on_subtask(call.task.task_id, function.checks.site, footprint)
 
     def _count(self, call: Call, outcome: str) -> None:
         name = call.function.name
@@ -334,12 +354,19 @@ class CheckpointedCalls(Feature):
             self._requests.send(self._job.driver, "count", (name, outcome, earlier), lambda result: None)
 
     def run(self, call: Call) -> None:
-        """Starts a call that `TaskSubmitter.defer` has added."""
+        """Starts a call that has waited for its lookup."""
+        task = call.task
         self._write_ticket(call)
         if call.key:
-            self._running[call.task.task_id] = call
-            self._footprints[call.task.task_id] = []
-        self._submitter.start(call.task, call.payload)
+            self._running[task.task_id] = call
+            self._footprints[task.task_id] = []
+        if task.actor is None:
+            self._submitter.start(task, call.payload)
+            return
+        task.frame, task.args = (call.payload, b"") if task.frame else (b"", call.payload)
+        task.awaits_commit = False
+        self._wake(self._job.driver, task.actor.actor_id)
+        self._actors.pump(task.actor)
 
     def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None:
         """The function and key of a running call, whose progress may be the function's first use of its logs."""
@@ -373,7 +400,7 @@ class CheckpointedCalls(Feature):
                     large.append(object_id)
                 states.resolve(object_id, entry, payload, wake=False)
                 wanted.append((object_id, entry))
-        if large:
+        if large and call.task.actor is None:  # A kept call would keep its actor alive.
             self._on_large_result(call, large, ran)
         for object_id, entry in wanted:
             states.wake(object_id, entry)
@@ -391,7 +418,7 @@ class CheckpointedCalls(Feature):
         record = results.record_of(payloads, (*call.function.classes, *call.classes))
         record.footprint = b""
         if sent:
-            call.footprint = footprint = footprints.for_record(sent)
+            call.footprint = footprint = footprints.for_record(sent, call.function.checks.terms.job)
             record.footprint = footprints.encode(footprint)
             if footprint.doubt:
                 self.warn(call.function.name, "footprint", footprint.doubt)
@@ -480,7 +507,11 @@ class CheckpointedCalls(Feature):
         self._identities.hash_ready(call.inputs)
         with runtime.lock:
             self._name(call, self._identities.get_all(call.inputs) or [""] * len(call.inputs))
+        if not (checks := call.function.checks).is_ready:
+            checks.check([])
+            checks.is_ready = True
         record, why = self._find_locally(call) if call.key else (None, NO_KEY)
+        why = why or _why_untrusted(call, record)
         if record is not None and not why and len(record.values) == task.num_returns:
             with runtime.lock:
                 self._submitter.defer(task, call.payload, "")
@@ -515,15 +546,21 @@ class CheckpointedCalls(Feature):
         record = self._store.lookup(function.name, call.key, verify=True)
         if record is not None:
             call.footprint = footprints.decode(record.footprint)
-            return record, function.verdicts.check_here(record.evidence) or function.checks.check([call.footprint])[0]
+            why = function.verdicts.check_here(record.evidence)
+            return record, why or function.checks.check([(call.key, call.footprint)])[0]
         if function.first_key is not None:
             hashed = [object_id for object_id in call.inputs if object_id in self._identities.by_content]
             self._first_identities.hash_ready(hashed)
             key = _first_key(call, function.first_key, {x: self._first_identities.known.get(x, "") for x in hashed})
             if key and (record := self._store.lookup(function.name, key, verify=True)) is not None:
-                call.key = key
+                call.key = call.key if _why_untrusted(call, record) else key
                 return record, REUSED
         return None, function.history.why_missing
+
+
+def _why_untrusted(call: Call, record: Record | None) -> str:
+    is_unchecked = record is not None and record.footprint is None
+    return unchecked(OF_EARLY_RELEASE) if is_unchecked and not call.function.checks.terms.trusts else ""
 
 
 def _identities_of(call: Call, record: Record) -> list[bytes]:

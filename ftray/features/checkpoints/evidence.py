@@ -42,7 +42,6 @@ _OF_THE_SESSION = re.compile(
 """Variables that count only if the user's own code reads them."""
 _NAMES_VARIABLE = re.compile(r"[A-Z][A-Z0-9_]+")
 _LISTING = frozenset(("iter_modules", "walk_packages", "listdir", "scandir", "glob", "iterdir"))
-_NATIVE_CALLS = frozenset(("ctypes", "subprocess", "multiprocessing", "ProcessPoolExecutor", "system", "popen"))
 _LOCAL_TIME = frozenset(
     ("astimezone", "ctime", "fromtimestamp", "localtime", "mktime", "now", "strftime", "timestamp", "today", "tzname")
 )
@@ -57,8 +56,6 @@ class Uses(msgspec.Struct):
     notes: set[Note] = set()
     reach: Reach | None = None
     """What the function could reach at the last report."""
-    may_read_unseen: bool = True
-    """The function uses an installed package or another program, which can read files without audit events."""
 
 
 class Evidence(msgspec.Struct, omit_defaults=True):
@@ -117,8 +114,6 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
         roots["sys", "modules"] = False
     _close_over(reach, watcher, loaded, roots, notes)
     uses.reach = reach
-    words = uses.words | reach.attributes | reach.packages
-    uses.may_read_unseen = not (reach.packages.isdisjoint(view.places) and words.isdisjoint(_NATIVE_CALLS))
     if len(notes) > NOTES_MAX:
         return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
     evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)
@@ -185,14 +180,6 @@ def differences(evidence: Evidence, here: Surroundings) -> list[str]:
 
 def _mentions(source: bytes, names: set[bytes]) -> bool:
     return any(name in source for name in names)
-
-
-def can_reach(uses: Uses, names: frozenset[str], places: Iterable[Place]) -> bool:
-    """Whether a function's code leads to a global with one of the names, or to one of the statements."""
-    reach = uses.reach
-    if reach is None or not names.isdisjoint(uses.words) or any(target.name in names for target in reach.targets):
-        return True
-    return any(is_reached(place, reach) for place in places)
 
 
 def is_reached(place: Place, reach: Reach) -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import sys
 from functools import lru_cache
-from glob import escape, glob
 from zipimport import zipimporter
 
 from xxhash import xxh3_128
@@ -64,15 +63,18 @@ def stamp(path: str) -> tuple[int, int] | None:
     return found.st_ino, found.st_ctime_ns if found.st_nlink == 1 else found.st_mtime_ns
 
 
+def _distributions(root: str) -> list[str]:
+    try:
+        return sorted(name for name in os.listdir(root) if name.endswith(".dist-info"))
+    except OSError:
+        return []
+
+
 @lru_cache(maxsize=64)
 def _records_in(root: str, _stamp: object) -> dict[str, list[str]]:
     """The paths of the `RECORD` files in a folder, by the top-level entries that they list."""
     found: dict[str, list[str]] = {}
-    try:
-        names = sorted(name for name in os.listdir(root) if name.endswith(".dist-info"))
-    except OSError:
-        return found
-    for name in names:
+    for name in _distributions(root):
         record = os.path.join(root, name, "RECORD")
         for top in {line.partition(",")[0].partition("/")[0] for line in _lines(record)}:
             found.setdefault(top, []).append(record)
@@ -82,8 +84,9 @@ def _records_in(root: str, _stamp: object) -> dict[str, list[str]]:
 def _records_of(root: str, relative: str, root_stamp: object) -> list[str]:
     """Reads all of them only if no distribution has the package's name."""
     top = relative.partition(os.sep)[0]
-    named = glob(os.path.join(escape(root), f"{escape(top)}-*.dist-info", "RECORD")) if top == relative else []
-    return sorted(named) or _records_in(root, root_stamp).get(top, [])
+    folders = [name for name in _distributions(root) if name.startswith(f"{top}-")] if top == relative else []
+    named = [path for name in folders if os.path.exists(path := os.path.join(root, name, "RECORD"))]
+    return named or _records_in(root, root_stamp).get(top, [])
 
 
 def _lines(path: str) -> list[str]:

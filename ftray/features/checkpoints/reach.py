@@ -16,7 +16,7 @@ Rejected: tracing calls (before Python 3.12 that slows every call, and it misses
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
@@ -76,6 +76,13 @@ _PROCESS_WIDE: dict[Reference, Target] = {
     ("random", "seed"): _ANY_PACKAGE, ("sys", "path"): _ANYTHING,
 }  # fmt: skip
 """Settings, and who notices a change of them without naming them."""
+
+
+class Reached(NamedTuple):
+    """The globals and the user's modules that a function's code can use."""
+
+    names: Set[str]
+    modules: Set[str]
 
 
 class Reach:

@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ftray.base import system
-from ftray.features.checkpoints.evidence import Evidence, Surroundings, Uses, can_reach, gather, package_digest
+from ftray.features.checkpoints.evidence import Evidence, Surroundings, Uses, gather, package_digest
 from ftray.features.checkpoints.fingerprint import Fingerprinter
+from ftray.features.checkpoints.outline import IMPORT
+from ftray.features.checkpoints.reach import Reached
 from ftray.features.checkpoints.requests import Address, Requests
-from ftray.features.checkpoints.watching import Place, Watcher
+from ftray.features.checkpoints.watching import Watcher
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.runtime_env import decode
 
@@ -43,16 +47,25 @@ class _Account:
         self.changes = -1
         """The watcher's count of changes at the last report."""
         self.reported: bytes | None = None
-        self.reaches: dict[tuple[frozenset[str], frozenset[Place]], bool] = {}
-        """The answers of `Reporter.reaches` since the last report."""
+        self.reached: Reached | None = None
+        """As of the last report, once somebody has asked."""
         self.uses_state = False
         """Other tasks set globals or variables that it reads, so each of them may outdate the report."""
 
 
 class Reporter:
-    """`other` gives the fact about a named actor or the setup hook, as they are now."""
+    """`other` gives the fact about a named actor or the setup hook, as they are now. Files that are used while
+    `unwatched` count for no call. `on_arrived` is as for `Watcher`."""
 
-    def __init__(self, runtime: Runtime, requests: Requests, other: Callable[[tuple[str, ...]], Fact]) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        requests: Requests,
+        other: Callable[[tuple[str, ...]], Fact],
+        unwatched: Callable[[], AbstractContextManager[None]],
+        on_arrived: Callable[[FunctionType], None],
+    ) -> None:
+        self._unwatched = unwatched
         self._runtime = runtime
         self._requests = requests
         self._other = other
@@ -60,7 +73,7 @@ class Reporter:
         package_digest.cache_clear()  # of an earlier session in this process
         self._timeout_s: float | None = None
         self._pid = system.getpid()
-        self.watcher = Watcher(runtime.is_driver, self._report_actor)
+        self.watcher = Watcher(runtime.is_driver, self._report_actor, on_arrived)
         self._accounts: dict[bytes, _Account] = {}
         self._variables: object = None
         self._last: _Account | None = None
@@ -75,7 +88,8 @@ class Reporter:
     def open(self, source: Source, code: Any, substitute: Callable[[Any], Any]) -> None:
         """Begins the account of a function or class that has just arrived."""
         hasher = Fingerprinter(substitute, follows=False)
-        hasher.digest(code)
+        with self._unwatched():
+            hasher.digest(code)
         with self._lock:
             account = self._accounts.setdefault(source.name, _Account(source))
             for reference, called in hasher.roots.items():
@@ -124,20 +138,21 @@ class Reporter:
                     self._send(account)
                     account.changes = changes
 
-    def reaches(self, source: Source, names: frozenset[str], places: frozenset[Place]) -> bool:
-        """Whether the source, as last reported, can use one of the globals or statements."""
+    def reached(self, source: Source) -> Reached | None:
+        """The globals and the user's modules that the source can use, as last reported."""
         account = self._accounts[source.name]
-        if (known := account.reaches.get((names, places))) is None:
-            known = account.reaches[names, places] = can_reach(account.uses, names, places)
-        return known
-
-    def may_read_unseen(self, source: Source) -> bool:
-        return self._accounts[source.name].uses.may_read_unseen
+        if account.reached is None and (reach := account.uses.reach) is not None:
+            names = account.uses.words.union(target.name for target in reach.targets) - {""}
+            account.reached = Reached(
+                names, {statement.module for statement in reach.counted if statement.kind != IMPORT}
+            )
+        return account.reached
 
     def _send(self, account: _Account) -> None:
-        account.reaches.clear()
         try:
-            evidence = gather(self.watcher, account.uses, self.surroundings(present=False))
+            with self._unwatched():
+                evidence = gather(self.watcher, account.uses, self.surroundings(present=False))
+            account.reached = None
             account.uses_state = bool(evidence.state or evidence.assigned)
             content = b"" if evidence == Evidence() else msgspec.msgpack.encode(evidence)
         except Exception as error:

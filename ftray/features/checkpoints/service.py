@@ -32,7 +32,7 @@ log = logging.getLogger("ftray.checkpoints")
 
 Reply = Callable[[bytes | None], None]
 """Called once, under the runtime's lock."""
-Request = tuple[str, Sequence[Any], Reply]
+Request = tuple[Callable[[], bytes | None], Reply]
 BATCH_MAX = 2_000
 UPLOAD_IDLE_S = 600.0
 """An upload that gets no chunk for this long has lost its worker."""
@@ -53,7 +53,7 @@ class CheckpointService:
     def request(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
         """Handles a request. Call it under the lock."""
         if operation != "commit":
-            self._queue.put((operation, arguments, reply))
+            self.submit(lambda: getattr(self, f"_on_{operation}")(*arguments), reply)
             return
         function, key, record = arguments
         try:
@@ -62,6 +62,10 @@ class CheckpointService:
             reply(None)
         else:
             self._commits.commit(function, key, record, reply)
+
+    def submit(self, work: Callable[[], bytes | None], reply: Reply) -> None:
+        """Replies with the result of a function that may block."""
+        self._queue.put((work, reply))
 
     def close(self) -> None:
         """Writes what waits, within a bounded time. Not under the lock."""
@@ -76,19 +80,18 @@ class CheckpointService:
             with suppress(Empty):
                 while len(batch) < BATCH_MAX:
                     batch.append(self._queue.get_nowait())
-            replies = [(each[2], self._guarded(each[0], *each[1])) for each in batch if each is not None]
+            replies = [(each[1], self._guarded(each[0])) for each in batch if each is not None]
             self._handoff.post(partial(self._deliver, replies))
             if None in batch:
                 return
             del batch, replies
 
-    def _guarded(self, operation: str, *arguments: Any) -> bytes | None:
+    def _guarded(self, work: Callable[[], bytes | None]) -> bytes | None:
         try:
-            result: bytes | None = getattr(self, f"_on_{operation}")(*arguments)
+            return work()
         except Exception:
-            log.exception("the checkpoint request %r failed", operation)
+            log.exception("a request about checkpoints failed")
             return None
-        return result
 
     def _deliver(self, replies: list[tuple[Reply, bytes | None]]) -> None:
         for reply, result in replies:

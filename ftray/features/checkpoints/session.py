@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from ftray.base.pickled_names import stable_name
 from ftray.features.checkpoints.bookkeeper import Bookkeeper
-from ftray.features.checkpoints.calls import CheckpointedCalls
+from ftray.features.checkpoints.calls import CheckpointedCalls, Function
+from ftray.features.checkpoints.footprints.aftermath import Terms
+from ftray.features.checkpoints.footprints.aftermaths import Aftermaths
+from ftray.features.checkpoints.footprints.checks import has_uploads
 from ftray.features.checkpoints.footprints.traces import Tracer
 from ftray.features.checkpoints.handoff import Handoff
 from ftray.features.checkpoints.identities import Identities, Identity
@@ -22,7 +25,7 @@ from ftray.features.checkpoints.large_values import LargeValues
 from ftray.features.checkpoints.progress_files import ProgressFiles
 from ftray.features.checkpoints.repairs import Repairs
 from ftray.features.checkpoints.reporter import REPORT_TIMEOUT_S, Reporter, Source
-from ftray.features.checkpoints.requests import Job, Requests
+from ftray.features.checkpoints.requests import Address, Job, Requests
 from ftray.features.checkpoints.service import CheckpointService, Reply
 from ftray.features.checkpoints.store import CheckpointStore
 from ftray.features.checkpoints.store_copies import StoreCopies
@@ -37,7 +40,7 @@ class Checkpoints(Feature):
     watches_all = True
     calls: CheckpointedCalls
     """This and the following exist once `job` is set."""
-    _identities: Identities
+    identities: Identities
     _first_identities: Identities
     _repairs: Repairs
 
@@ -46,7 +49,7 @@ class Checkpoints(Feature):
         self.store_copies = StoreCopies(core.runtime, core.objects)
         self.large_values = LargeValues(core.runtime, self.requests, self.store_copies)
         self.lost_outputs: set[bytes] = set()
-        """The names of the returned files that a check has found missing."""
+        """The names of the databases in records of 0.3.0 that a check has found missing."""
         self.tracer = Tracer(core.runtime, core.objects, self.requests, partial(untimed, core))
         self.job: Job | None = None
         """None if this process only reads another job's results."""
@@ -56,6 +59,13 @@ class Checkpoints(Feature):
         """Made when the first function arrives."""
         self.exported: set[bytes] = set()
         """The classes of the actors that report."""
+        self.actor_states: dict[bytes, Identity] = {}
+        """By actor with checkpointed methods: a hash of this process's calls that may have changed its state."""
+        self.actor_methods: dict[tuple[bytes, str], Function] = {}
+        """By the key of an actor, and name."""
+        self.actor_classes: dict[bytes, Sequence[type]] = {}
+        """By the key of an actor that was created here: the classes in its code."""
+        self._woken: set[bytes] = set()
         self._calls_told: set[tuple[bytes, bytes]] = set()
         self._bookkeeper: Bookkeeper | None = None
         self._progress_files: ProgressFiles | None = None
@@ -70,8 +80,9 @@ class Checkpoints(Feature):
         hash_value: Callable[[Any], Identity],
         hash_first: Callable[[Any], Identity],
         store: CheckpointStore | None = None,
+        terms: Callable[[], Terms] = Terms,
     ) -> None:
-        """Lets this process submit checkpointed calls. Not under the lock."""
+        """Lets this process submit checkpointed calls. Only the driver has `store` and `terms`. Not under the lock."""
         runtime = core.runtime
         tasks = core.task_manager
         submitter = core.submitter
@@ -82,11 +93,13 @@ class Checkpoints(Feature):
                 self.large_values.own = None if store is None else (job, store)
                 self._progress_files = None if store is None else ProgressFiles(store.directory)
                 core.progress_holder.files = self._progress_files
-                self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
+                self.identities = identities = Identities(runtime, core.objects, handoff, hash_value)
                 self._first_identities = Identities(runtime, core.objects, handoff, hash_first)
                 if self._service is not None:
                     records_run = bool(runtime.config.record_checkpoint_runs)
-                    self._bookkeeper = Bookkeeper(runtime.reactor, self._service, records_run)
+                    roots = cache(lambda: (self.tracer.roots(), has_uploads(runtime.environment)))
+                    aftermaths = Aftermaths(self._service.store, roots)
+                    self._bookkeeper = Bookkeeper(runtime.reactor, self._service, records_run, aftermaths, terms)
                 self._repairs = Repairs(runtime, identities, submitter, self.store_copies)
                 self.calls = CheckpointedCalls(
                     runtime,
@@ -96,6 +109,8 @@ class Checkpoints(Feature):
                     identities,
                     tasks,
                     submitter,
+                    core.actors,
+                    self.wake,
                     handoff,
                     self.store_copies,
                     self._first_identities,
@@ -116,6 +131,20 @@ class Checkpoints(Feature):
             self.requests.ask(caller.driver, "call", caller.name, callee, timeout_s=REPORT_TIMEOUT_S)
             self._calls_told.add((caller.name, callee))
 
+    def wake(self, driver: Address, actor_id: bytes) -> None:
+        """Has an actor run its constructor, if it has put that off. Call it under the lock."""
+        if actor_id not in self._woken:
+            self._woken.add(actor_id)
+            self.requests.send(driver, "wake", (actor_id,), lambda result: None)
+
+    def count_unmarked(self, function: str) -> None:
+        if self._bookkeeper is not None:
+            self._bookkeeper.unmarked[function] += 1
+
+    def on_call_submitted(self, task: TaskRecord, payload: bytes) -> None:
+        if not task.awaits_commit and not task.method.startswith("__ftray_"):
+            self.count_unmarked(task.function.name)
+
     def _serve(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
         if operation == "recompute" and self.job is not None:
             self._repairs.recompute(arguments[0], any(arguments[1:]), self.calls.run, reply)
@@ -135,11 +164,11 @@ class Checkpoints(Feature):
 
     def on_object_freed(self, object_id: bytes) -> None:
         if self.job is not None:
-            self._identities.forget(object_id)
+            self.identities.forget(object_id)
             self.calls.code_tags.pop(object_id, None)
             if self._first_identities.known:
                 self._first_identities.forget(object_id)
-            self._identities.used.discard(object_id)
+            self.identities.used.discard(object_id)
             if self.store_copies.held:
                 self.store_copies.release(object_id)
             if self._repairs.kept:
@@ -151,6 +180,7 @@ class Checkpoints(Feature):
         if self.reporter is not None:
             self.reporter.watcher.close()
         if self._bookkeeper is not None:
+            self._bookkeeper.store_aftermaths(is_finished)
             self._bookkeeper.summarize()
         if self._progress_files is not None:
             self._progress_files.close()
@@ -164,7 +194,8 @@ class Checkpoints(Feature):
 
 def untimed(core: Core) -> AbstractContextManager[None]:
     """The time that checkpoints take does not count against the running task's timeout."""
-    return nullcontext() if core.execution is None else core.execution.runner.untimed()
+    execution = core.execution
+    return nullcontext() if execution is None or execution.state.actor is not None else execution.runner.untimed()
 
 
 def checkpoints_of(core: Core) -> Checkpoints:

@@ -114,6 +114,10 @@ class CheckpointStore:
         """Whether the function had logs when this job first listed the directory; True while an outage hides that."""
         return not self._index.is_listed or formats.group_of(function) in self._index.earlier_groups
 
+    def was_empty(self) -> bool:
+        """Whether no function had logs when this job first listed the directory."""
+        return self._index.is_listed and not self._index.earlier_groups
+
     def relies_on_listing(self) -> bool:
         """Whether a lookup may take a value's file to exist because it was listed."""
         return self._index.has_listed_stats or not self._index.is_listed

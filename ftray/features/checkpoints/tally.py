@@ -62,6 +62,8 @@ class Tally:
     def __init__(self) -> None:
         self._counts: dict[str, Counter[str]] = defaultdict(Counter)
         self._caveats: Counter[tuple[str, str]] = Counter()
+        self.unmarked: Counter[str] = Counter()
+        """The driver's calls of functions and methods without checkpoints."""
         self.resumed = False
         """One of the functions had checkpoints when the job began."""
 
@@ -89,6 +91,10 @@ class Tally:
                 lines.append(f"  {function}: {text}" + f"; {others:,} for other reasons" * bool(others))
         if len(lines) > FUNCTIONS_MAX:
             lines[FUNCTIONS_MAX:] = [f"  and {len(lines) - FUNCTIONS_MAX:,} more functions"]
+        if self.unmarked:
+            stages = [f"{name} ({count:,})" for name, count in self.unmarked.most_common(FUNCTIONS_MAX)]
+            more = f" and {len(self.unmarked) - len(stages):,} more" * (len(self.unmarked) > len(stages))
+            lines.append(f"  ran again, without checkpoints: {', '.join(stages)}{more}")
         for (function, caveat), count in self._caveats.most_common(FUNCTIONS_MAX):
             lines.append(f"  {function}: {count:,} skipped task{'s' * (count > 1)} had {caveat}")
         if len(self._caveats) > FUNCTIONS_MAX:

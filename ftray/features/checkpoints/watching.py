@@ -64,9 +64,11 @@ _PASSES_ON = frozenset(("os", "collections.abc", "_collections_abc", "importlib"
 
 class Watcher:
     """`shared`: tasks run in the driver's process. While `notifies` is set, `on_change` is called after a note or an
-    import, unless a module is being executed. `close` removes the hooks."""
+    import, unless a module is being executed. `on_arrived` gets each function that is unpickled by value. `close`
+    removes the hooks."""
 
-    def __init__(self, shared: bool, on_change: Callable[[], None]) -> None:
+    def __init__(self, shared: bool, on_change: Callable[[], None], on_arrived: Callable[[FunctionType], None]) -> None:
+        self._on_arrived = on_arrived
         self.shared = shared
         self._on_change = on_change
         self.changes = 0
@@ -247,6 +249,7 @@ class Watcher:
 
     def _on_function(self, function: FunctionType, frame: FrameType) -> None:
         """A function has arrived by value, as in an argument. Its code says which parts of modules it uses."""
+        self._on_arrived(function)
         summary = self._summarize(function.__code__)
         variables = function.__globals__
         chains = [use.chain for level, use in summary.imported if not level]

@@ -124,7 +124,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     key: bytes = b""
     """The identity of a call between durable actors, as in `PushActorTask.key`."""
     awaits_commit: bool = False
-    """Whether the call must wait for the next commit of its durable caller, or for the receipt of its earlier error."""
+    """Whether the call must wait for the next commit of its durable caller, for the receipt of its earlier error, or
+    for the lookup of its checkpoint."""
     state: TaskState = NEW
     """The task's state. Only `TaskTable` changes it."""
     reason: str = ""

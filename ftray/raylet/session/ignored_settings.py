@@ -38,6 +38,7 @@ VARIABLES = frozenset(
         "SETUP_HOOKS",
         "SPILL_DIRECTORY",
         "TLS_DIR",
+        "TRUST_CHECKPOINTS",
         "TOKEN",
         "TOKEN_FILE",
         "FULL_TRACEBACKS",

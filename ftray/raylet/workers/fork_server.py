@@ -44,6 +44,7 @@ from msgspec.structs import replace
 from ftray.base import system
 from ftray.base.wire.termination import attach_termination_flags, termination_flags
 from ftray.base.wire.threads import explained
+from ftray.raylet.workers import process_memory
 from ftray.raylet.workers.fork_messages import (
     End,
     Fork,
@@ -126,6 +127,7 @@ class ForkServer:
         if system.owns_interpreter:
             attach_termination_flags(memory_file("ftray-termination"))
         self._termination = termination_flags()
+        self._memory_socket = process_memory.listen() if system.owns_interpreter else None
 
     def run(self, imports_first: bool = False) -> NoReturn:
         """Serves until the node is gone. With `imports_first`, even the first worker inherits `LATER`."""
@@ -138,11 +140,16 @@ class ForkServer:
         poll = self._poll
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
+        if self._memory_socket is not None:
+            poll.register(self._memory_socket, select.POLLIN)
         later = deque(LATER if system.owns_interpreter else ())
         while imports_first and later:
             _import_for_workers(later.popleft())
         self._serve(wake_r, later)
         poll.unregister(self._sock)
+        if self._memory_socket is not None:
+            poll.unregister(self._memory_socket)
+            self._memory_socket.close()
         if self._servers is not None:
             self._servers.close()
         self._end(poll, wake_r)
@@ -154,6 +161,8 @@ class ForkServer:
         while not self._stopping:
             has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
             ready = self._poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
+            if self._memory_socket is not None and (self._memory_socket.fileno(), select.POLLIN) in ready:
+                process_memory.answer(self._memory_socket)
             if self._servers is not None:
                 self._servers.read()
                 self._servers.check(system.monotonic())

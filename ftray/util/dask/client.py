@@ -25,8 +25,8 @@ from distributed.versions import error_message, get_versions
 
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
-from ftray.api.remote_function import RemoteFunction
 from ftray.api.strategies import NodeAffinitySchedulingStrategy
+from ftray.api.task_function import RemoteFunction
 from ftray.base.serialization.codec import dump_inband
 from ftray.base.serialization.pickler import registered
 from ftray.exceptions import TaskCancelledError, WorkerCrashedError

@@ -14,7 +14,7 @@ import dask
 
 from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.task_function import RemoteFunction
 from ftray.driver.packaging import portable
 from ftray.util.dask.annotations import Annotations, task_options
 from ftray.util.dask.compiler import Compiler

@@ -30,7 +30,7 @@ from dask.utils import key_split
 from ftray.api.cancel import cancel
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
-from ftray.api.remote_function import RemoteFunction
+from ftray.api.task_function import RemoteFunction
 from ftray.base.serialization.reductions import WithReducer
 from ftray.driver.local.core import LocalCore
 from ftray.exceptions import FtrayError, TaskError

@@ -18,8 +18,8 @@ from typing import Any
 from ftray.api.context import nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, wait
-from ftray.api.remote_function import RemoteFunction
 from ftray.api.strategies import NodeAffinitySchedulingStrategy
+from ftray.api.task_function import RemoteFunction
 from ftray.base import system
 from ftray.base.origins import is_users_module
 from ftray.base.serialization.pickler import ValuePickler

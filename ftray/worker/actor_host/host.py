@@ -71,6 +71,8 @@ class ActorHost:
         self.schedule_flush = receiver.schedule_flush
         self.force_exit = force_exit
         self.detached = False
+        self.wrap_method: Callable[[Any, str, Callable[..., Any]], Callable[..., Any]] | None = None
+        """Set by a feature. It gets the instance, and a method's name and function, and returns what is called."""
         self._output = output
 
     def on_detached_call(self, link: Link, context: TaskContext, now_s: float) -> None:

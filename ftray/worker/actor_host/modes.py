@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import FunctionType
-from typing import Any, cast
+from typing import Any
 
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation, PushActorTask
@@ -62,11 +62,15 @@ class ActorMethods:
         found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
         bind = getattr(type(found), "__get__", None)
         method: Any = found if bind is None else bind(found, self.instance, cls)
-        if not callable(method):
-            method = getattr(self.instance, name)  # set on the instance, or provided by `__getattr__`
-        elif isinstance(found, FunctionType):
-            self._methods[name] = method
-        return cast(Callable[..., Any], method)
+        if not callable(method):  # It is set on the instance, or provided by `__getattr__`.
+            return self._wrap(name, getattr(self.instance, name))
+        wrapped = self._wrap(name, method)
+        if isinstance(found, FunctionType):
+            self._methods[name] = wrapped
+        return wrapped
+
+    def _wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        return method
 
     def _with_instance(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls the caller's function as if it were a method."""
@@ -108,6 +112,9 @@ class BaseMode(ActorMethods):
         self.queued: dict[bytes, tuple[Link, PushActorTask, Any]] = {}
         """The latest attempt of each waiting call. A crashed caller's successor may repeat one that still waits. The
         latest then runs in the place of the first, because only its reply has a reader."""
+
+    def _wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        return method if self.host.wrap_method is None else self.host.wrap_method(self.instance, name, method)
 
     @property
     def has_queued(self) -> bool:

@@ -21,6 +21,7 @@ import sys
 import time
 import warnings
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
@@ -67,6 +68,7 @@ class JobSetup:
         directory: WorkerDirectory,
         post: Callable[[WorkerAssigned], None],
         start_tracing: Callable[[], None],
+        around_hook: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._runtime = runtime
         self._raylet = raylet
@@ -76,6 +78,7 @@ class JobSetup:
         self._directory = directory
         self._post = post
         self._start_tracing = start_tracing
+        self._around_hook = around_hook
         self.assigned = Answer()
         """Given once the worker is set up."""
 
@@ -121,7 +124,8 @@ class JobSetup:
             step = "worker_process_setup_hook"
             hook = env.get("worker_process_setup_hook")
             if hook:
-                self._run_hook(hook)
+                with self._around_hook():
+                    self._run_hook(hook)
         except BaseException as failure:  # also SystemExit, from the hook or a module that is imported for it
             error = f"{step}: {remote_traceback(failure).rstrip()}"
             BaseException.with_traceback(failure, None)

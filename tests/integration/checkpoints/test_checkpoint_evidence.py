@@ -256,13 +256,16 @@ def test_a_resumed_job_says_what_it_has_reused_and_why_the_rest_ran(project):
     """
     project.write({"job.py": job.format(1), "model.py": "def scale(): return 1"})
     assert project.run().log == ""
-    assert project.run().log == "ftray reused 6 of 6 checkpointed results\n"
+    assert (
+        project.run().log == "ftray reused 6 of 6 checkpointed results\n  ran again, without checkpoints: parent (1)\n"
+    )
     project.write({"job.py": job.format(2), "model.py": "def scale(): return 2"})
     first, *lines = project.run().log.splitlines()
     assert first == "ftray reused 3 of 7 checkpointed results"
     assert sorted(lines) == [
         "  limited: 1 ran because LIMIT changed",
         "  loads: 1 ran because model.scale changed",
+        "  ran again, without checkpoints: parent (1)",
         "  reads: 1 ran because the variable MODE changed",
         "  same: 1 ran because no result was stored for the arguments",
     ]

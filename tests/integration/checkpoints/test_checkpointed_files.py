@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+import subprocess
 import sys
 import textwrap
 from contextlib import closing
@@ -120,7 +121,9 @@ def test_an_edit_reruns_the_calls_that_have_used_the_file_and_a_move_reruns_none
         project.address = "local"
     start = "start(runtime_env={'working_dir': '.'})" if mode == "uploaded" else "start()"
     start += "\nftray.get(ftray.remote(lambda: tools.cached()).remote())"
-    names = list(WAYS)
+    names = [
+        name for name in WAYS if (mode, name) != ("uploaded", "written_elsewhere")
+    ]  # Its output ends with its job.
     project.write({"job.py": job_of({x: WAYS[x][0] for x in names}, TOP, start), **MODULES, **files_of(names, "1")})
     project.run()
     for edited in (names[::2], names[1::2]):
@@ -175,8 +178,7 @@ def test_the_files_of_libraries_and_databases_count(project):
             numpy.save(folder / "data.npy", number)
             database.execute("insert into t values (?)", [number])
             assert project.run().values == dict.fromkeys(calls_of(ways), number)
-    run = project.run()  # The log has been copied into the database.
-    assert run.ran == set(), run.log
+            assert not project.run().ran
 
 
 def test_an_attached_database_counts(project):
@@ -237,50 +239,6 @@ def test_an_attached_database_counts(project):
     assert set(run.values.values()) == {2}
 
 
-def test_threads_can_share_a_connection_to_a_database(project):
-    top = """
-        import concurrent.futures, sqlite3
-        def shared():
-            database = sqlite3.connect(":memory:", check_same_thread=False, cached_statements=0)
-            def select(number): return database.execute(f"select ? + {number}", [1]).fetchone()[0]
-            with concurrent.futures.ThreadPoolExecutor(4) as pool: return max(pool.map(select, range(3000)))
-    """
-    project.write({"job.py": job_of({"shared": "shared()"}, top)})
-    assert set(project.run().values.values()) == {3000}
-
-
-def test_a_signal_or_a_cancellation_is_not_lost_while_sqlite_compiles_a_statement(project):
-    job = """
-        import signal, sqlite3
-        from pathlib import Path
-        def select(on_start):
-            database = sqlite3.connect(":memory:")
-            database.execute("create table t (n)")
-            try:
-                on_start()
-                while True: database.executescript("select n, n, n, n from t;" * 100)
-            except BaseException as error:
-                return type(error).__name__
-        @ftray.remote
-        def alarmed():
-            signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
-            return select(lambda: signal.setitimer(signal.ITIMER_REAL, 0.01))
-        @ftray.remote
-        def cancelled():
-            Path("fifo").write_text(select(lambda: Path("started").write_text("")))
-        start()
-        os.mkfifo("fifo")
-        os.mkfifo("started")
-        errors = [ftray.get(alarmed.remote())]
-        running = cancelled.remote()
-        Path("started").read_text()
-        ftray.cancel(running)
-        show(errors=ftray.put(stamped([*errors, Path("fifo").read_text()])))
-    """
-    project.write({"job.py": job})
-    assert project.run().values == {"errors": ["ZeroDivisionError", "KeyboardInterrupt"]}
-
-
 def test_what_is_no_input_reruns_nothing(project):
     top = """
         import importlib.metadata, logging, sqlite3, subprocess, tempfile, traceback, uuid
@@ -297,9 +255,8 @@ def test_what_is_no_input_reruns_nothing(project):
     """
     ways = {
         "log": "logging.FileHandler('job.log').handle(logging.makeLogRecord({})) and 'job.log'",
-        "output": "[os.listdir('out'), Path('out', uuid.uuid4().hex).write_text('x')]",
-        "counter": "Path('count').write_text(Path('count').read_text() + '1')",
-        "by_command": "[os.system('date +%N > now'), Path('now').read_text()]",
+        "output": "[os.makedirs('out', exist_ok=True), Path('out', uuid.uuid4().hex).write_text('x')]",
+        "by_command": "[os.system(f'date +%N > {(name := uuid.uuid4().hex)}'), Path(name).read_text()]",
         "unused_folder": "ftray.get(ftray.remote(lambda folder: 1).remote('out'))",
         "scratch": "scratch()",
         "database": "insert()",
@@ -308,14 +265,12 @@ def test_what_is_no_input_reruns_nothing(project):
         "huge": "len(open('huge').read(9))",
         "sources": "[traceback.format_stack(), importlib.metadata.version('pytest')]",
         "checkpoints": "os.listdir('../checkpoints')",
-        "cleaned_up": "[path.read_text() for path in Path('inbox').iterdir()]",
     }
-    project.write({"job.py": job_of(ways, top), "out/old": "", "count": "", "inbox/a": "a", "huge": ""})
+    project.write({"job.py": job_of(ways, top), "out/old": "", "huge": ""})
     os.mkfifo(project.folder / "fifo")
     os.truncate(project.folder / "huge", 100 << 30)
     assert project.run().values["fifo1"] == "whole\n"
     project.write({"job.py": job_of(ways, top) + "  # a comment", "out/new": ""})
-    (project.folder / "inbox/a").unlink()
     run = project.run()
     (project.folder / "huge").unlink()
     assert run.ran == set(), run.log
@@ -343,7 +298,7 @@ def test_one_edited_shard_reruns_its_own_calls_and_those_after_them(project):
     assert "reused 4 of 10" in run.log
 
 
-def test_a_returned_database_that_existed_before_is_written_again_only_if_it_is_gone(project):
+def test_a_database_that_many_calls_update_is_written_again_only_if_it_is_not_as_their_job_has_left_it(project):
     job = """
         import contextlib, sqlite3
         @ftray.remote(checkpoint=True)
@@ -352,7 +307,7 @@ def test_a_returned_database_that_existed_before_is_written_again_only_if_it_is_
                 database.executescript(f"create table if not exists t (n); insert into t values ({number})")
             return "out.db"
         start()
-        for number in (1, 2): ftray.get(insert.remote(number))
+        for number in sys.argv[1:]: ftray.get(insert.remote(number))
         show()
     """
 
@@ -360,29 +315,85 @@ def test_a_returned_database_that_existed_before_is_written_again_only_if_it_is_
         with closing(sqlite3.connect(project.folder / "out.db")) as database:
             return sorted(number for (number,) in database.execute("select n from t"))
 
-    project.write({"job.py": job, "out.db": ""})
-    project.run()
-    assert "2 skipped tasks had written to an existing database" in project.run().log
-    assert rows() == [1, 2]
+    project.write({"job.py": job})
+    project.run("1", "2")
+    for numbers in ("12", "312", "123"):
+        project.run(*numbers)
+        assert rows() == sorted(map(int, numbers))
     (project.folder / "out.db").unlink()
-    project.run()
+    project.run("1", "2")
+    assert rows() == [1, 2]
+    project.write({"out.db": ""})
+    project.run("1", "2")
     assert rows() == [1, 2]
 
 
+REGIONS = """
+    @ftray.remote(checkpoint=True)
+    def fill(index, letter):
+        with open("regions", "r+") as file:
+            file.seek(index)
+            return stamped(file.write(letter))
+    start()
+    if "reset" in sys.argv or not os.path.exists("regions"):
+        with open("regions", "w") as file: file.write("...")
+    show(**{str(index): fill.remote(index, sys.argv[1]) for index in range(3)})
+    if "crash" in sys.argv: os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("ending", ["", "crash"])
+def test_regions_are_filled_again_after_the_program_has_reset_their_file(project, ending):
+    project.write({"job.py": REGIONS})
+    project.run("a", ending)
+    run = project.run("a", ending)
+    assert not run.ran, run.log
+    project.run("a", "reset")
+    assert (project.folder / "regions").read_text() == "aaa"
+
+
+def test_regions_are_filled_again_after_a_reverted_edit(project):
+    project.write({"job.py": REGIONS})
+    for letter in "aba":
+        project.run(letter)
+        assert (project.folder / "regions").read_text() == 3 * letter
+
+
+@pytest.mark.parametrize("ending", ["", "crash"])
+def test_an_input_may_be_gone_only_if_its_job_has_cleaned_it_up(project, ending):
+    job = """
+        @ftray.remote(checkpoint=True)
+        def read(name): return stamped(open(name).read() if os.path.exists(name) else "default")
+        start()
+        show(consumed=read.remote("consumed"), optional=read.remote("optional"))
+        if os.path.exists("consumed"): os.unlink("consumed")
+        if "crash" in sys.argv: os._exit(0)
+    """
+    project.write({"job.py": job, "consumed": "1", "optional": "2"})
+    project.run(ending)
+    assert not project.run().ran
+    (project.folder / "optional").unlink()
+    assert project.run().values == {"consumed": "1", "optional": "default"}
+
+
+@pytest.mark.needs("namespaces")
 def test_a_file_that_only_another_node_has_counts(project, cluster, tmp_path, monkeypatch):
-    """A link into /proc gives the workers of one node a path that leads nowhere in all other processes."""
+    """The node has a mount namespace of its own, in which a folder is at a path that is empty for all others."""
     job = """
         @ftray.remote(checkpoint=True, num_cpus=0, resources={"there": 1})
-        def read(): return stamped(open("link/disk/input").read())
-        def mount():
-            if "DISK" in os.environ: os.dup2(os.open(os.environ["DISK"], os.O_RDONLY), 700)
-        start(runtime_env={"worker_process_setup_hook": mount})
+        def read(): return stamped(open("mounted/input").read())
+        start()
         show(read=read.remote())
     """
-    project.write({"job.py": job})
-    (project.folder / "link").symlink_to("/proc/self/fd/700")
-    monkeypatch.setenv("DISK", str(tmp_path))
-    node = cluster[0].add_node(0, resources={"there": 1})
+    if subprocess.call(["unshare", "--mount", "true"], stderr=subprocess.DEVNULL):
+        pytest.skip("a mount namespace needs root")
+    project.write({"job.py": job, "mounted/.keep": "", "../disk/input": "1"})
+    mount = f'mount --bind {tmp_path}/disk {project.folder}/mounted && exec "$@"'
+    popen = subprocess.Popen
+    with monkeypatch.context() as patch:
+        inside = ["unshare", "--mount", "sh", "-c", mount, "-"]
+        patch.setattr(subprocess, "Popen", lambda command, **options: popen([*inside, *command], **options))
+        node = cluster[0].add_node(0, resources={"there": 1})
     for text, ran in (("1", {"read"}), ("1", set()), ("2", {"read"})):
         project.write({"../disk/input": text})
         assert project.run()[:2] == ({"read": text}, ran)
@@ -425,13 +436,67 @@ def test_the_setting_turns_the_watching_of_files_off(tmp_path):
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the files are of 3.11")
-def test_results_without_footprints_are_used_and_named(project):
+@pytest.mark.parametrize("trusts", [False, True])
+def test_results_without_footprints_are_used_only_on_the_users_word(project, trusts):
     """The folder is what the release 5331cec has stored for `READER`."""
     shutil.copytree(Path(__file__).parent / "checkpoints_without_footprints", project.checkpoints)
     project.write({"job.py": READER, "input": "new"})
+    project.variables["FTRAY_TRUST_CHECKPOINTS"] = str(int(trusts))
     run = project.run()
-    assert run.values == {"read1": "old", "read2": "old"}
-    assert "2 skipped tasks had run under an earlier release" in run.log
+    assert set(run.values.values()) == {"old" if trusts else "new"}
+    assert (
+        "2 skipped tasks had files that were not checked" if trusts else "2 ran because its files cannot"
+    ) in run.log
+
+
+def test_the_summary_counts_the_calls_that_have_used_the_network(project):
+    job = """
+        import socket
+        @ftray.remote(checkpoint=True)
+        def offline(): return stamped(ftray.get(ftray.remote(lambda: 1).remote()))
+        KEPT = []
+        @ftray.remote(checkpoint=True)
+        def online():
+            if not KEPT:
+                KEPT.append(server := socket.create_server(("127.0.0.1", 0)))
+                KEPT.append(socket.create_connection(server.getsockname()))
+            return stamped(1)
+        start()
+        ftray.get(offline.remote())
+        show(first=online.remote(), second=online.remote())
+    """
+    project.write({"job.py": job})
+    project.run()
+    log = project.run().log
+    assert "online: 2 skipped tasks had used the network" in log and "offline" not in log
+
+
+def test_the_files_of_a_setup_hook_count(project):
+    job = """
+        import builtins
+        @ftray.remote(checkpoint=True)
+        def read(): return stamped(builtins.LOADED)
+        def load(): builtins.LOADED = open("input").read()
+        start(runtime_env={"worker_process_setup_hook": load})
+        show(first=read.remote(), second=read.remote())
+    """
+    for text, ran in (("1", {"first", "second"}), ("1", set()), ("2", {"first", "second"})):
+        project.write({"job.py": job, "input": text})
+        assert project.run()[:2] == ({"first": text, "second": text}, ran)
+
+
+def test_a_node_that_a_watched_program_starts_is_watched_too(project):
+    """A process can have only one listener, and local mode has given this program one."""
+    job = """
+        @ftray.remote(checkpoint=True)
+        def read(): return stamped(os.popen("cat input").read())
+        with ftray.init(local_mode=True, checkpoint_dir="../other"): ftray.get(read.options(checkpoint=False).remote())
+        ftray.init("local", num_cpus=1)
+        show(read=read.remote())
+    """
+    for text, ran in (("1", {"read"}), ("1", set()), ("2", {"read"})):
+        project.write({"job.py": job, "input": text})
+        assert project.run()[:2] == ({"read": text}, ran)
 
 
 def test_the_classes_of_one_factory_keep_their_identity(project):

@@ -65,16 +65,17 @@ FILES = {
 
 
 @pytest.mark.parametrize("mode", ["cluster", "local"])
-def test_they_are_used_with_one_warning_until_their_code_changes(tmp_path, mode):
+def test_they_are_used_on_the_users_word_until_their_code_changes(tmp_path, mode):
     with Cluster(heads=1, nodes=0, head_num_cpus=1, fsync=False) as cluster, drivers(cluster.environ) as process:
         project = Project(process, cluster.address if mode == "cluster" else "local", tmp_path)
         project.write(FILES)
+        project.variables["FTRAY_TRUST_CHECKPOINTS"] = "1"
         shutil.copytree(SAMPLE, project.checkpoints)
         stored = json.loads((SAMPLE / "results.json").read_text())
         project.stamps.update(stamp for _, stamp in stored.values())
         for ran in ({"new"}, set()):
             run = project.run("new")
             assert run[:2] == ({**{name: value for name, (value, _) in stored.items()}, "new": 181}, ran), run.log
-            assert run.log.count("cannot be verified") == 1
+            assert "had files that were not checked (its result is from a release before 0.3.0)" in run.log
         project.write({"helper.py": "def scale(x): return 20 * x"})
         assert project.run("new").ran == {"combined", "made", "again", "child", "new"}

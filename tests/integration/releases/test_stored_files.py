@@ -174,7 +174,7 @@ def test_a_head_starts_on_all_that_a_release_has_stored(commit: str, release: Pa
         listed = ask(cluster, ROOT, "checkpoints list", f"{cluster.root}/checkpoints")
         pruned = ask(cluster, ROOT, "checkpoints prune", "--yes", f"{cluster.root}/checkpoints")
         assert pruned["kept"] == listed["results"] > 0
-    assert run_steps(cluster, ROOT, *expected) == expected
+    assert run_steps(cluster, ROOT, *expected, *([] if "bb2c3bf" in reached else ["trust"])) == expected
     if "5f46064" not in reached:
         return
     job = ask(cluster, ROOT, "job status", "job")

@@ -9,7 +9,7 @@ from support.simulation import simulated
 
 import ftray
 from ftray import runtime_env
-from ftray.api import actor, remote_function
+from ftray.api import actor, task_function
 from ftray.api.calls import options
 from ftray.base.serialization import codec
 from ftray.compat.patches import pickling_errors, unsupported_fields, unsupported_options
@@ -82,7 +82,7 @@ def test_an_unsupported_field_fails_when_it_is_used(cluster, form):
 @simulated()
 def test_an_unsupported_option_fails_when_it_is_used(cluster):
     unsupported_options.accept_in_classes(actor)
-    unsupported_options.accept_in_functions(remote_function)
+    unsupported_options.accept_in_functions(task_function)
 
     @ftray.remote
     class Sender:

@@ -171,5 +171,8 @@ def read_rows():
 
 if __name__ == "__main__":
     address, folder, *steps = sys.argv[1:]
+    if "trust" in steps:  # in results whose files were not recorded
+        steps.remove("trust")
+        os.environ["FTRAY_TRUST_CHECKPOINTS"] = "1"
     ftray.init(address=address, namespace="stored", **({"checkpoint_dir": folder} if "draws" in steps else {}))
     print(json.dumps({step: globals()[step]() for step in steps}))

@@ -1,38 +1,42 @@
 """Decides whether the footprints of stored results still hold.
 
-Role: shell, in the owner. If the owner sees the very files that were recorded, and they are untouched, one `stat` for
-each decides. Other footprints are checked in batches, by a thread that asks the GCS and the nodes.
+Role: shell, in the owner. If the owner sees the very files that were recorded, or runs on a node that could run the
+task, it compares them itself. Other footprints, and those that seem to differ, are checked in batches, by a thread that
+asks the GCS and the nodes.
 
 A verdict about a file is never kept, since a task of this job may write the file before the next call is looked up.
-Only a database whose content is not checked stays lost: the first rerun creates it without the other calls' rows.
-Whatever goes wrong with a check, the calls run.
+Only the files that calls update in place are compared once, before the first of these calls (`aftermath.py`). Whatever
+goes wrong with a check, the calls run.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Protocol
 
 import msgspec
 
 from ftray.base.wire.threads import NoThreadError, start_thread
-from ftray.features.checkpoints.footprints.contents import ANY_CONTENT, is_untouched
+from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
+from ftray.features.checkpoints.footprints.contents import ANY_CONTENT, is_untouched, status_of
 from ftray.features.checkpoints.footprints.paths import Roots
-from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Kind, Status, why_stale
+from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status, why_stale
 from ftray.features.checkpoints.handoff import Handoff
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.verdicts import not_checked
 from ftray.runtime_env import PROJECT_VARIABLE
 
-_Waiting = list[tuple[Footprint, Callable[[str], None]]]
+_Waiting = list[tuple[bytes, Footprint, Callable[[str], None]]]
 
 
 class Cluster(Protocol):
     """The questions that a check asks. The methods block."""
 
     def why_lost(self, actor: Actor) -> str: ...
+    def runs_tasks_here(self) -> bool: ...
+    def compared_aftermath(self) -> Aftermath: ...
     def statuses(self, site: Site, files: list[File]) -> dict[File, Status]: ...
 
 
@@ -48,7 +52,11 @@ class FootprintChecks:
         roots: Roots | None,
         is_uploaded: bool,
         lost_outputs: set[bytes],
+        terms: Terms,
     ) -> None:
+        self.terms = terms
+        self.is_ready = not terms.aftermath.shared
+        """Until then, no call of the function may run. Any check makes it ready."""
         self._cluster = cluster
         self._handoff = handoff
         self.site = site
@@ -65,26 +73,32 @@ class FootprintChecks:
             if actor.durable and self._of_actors.get(actor) != "":
                 return False
         for file in footprint.files:
-            if not self._is_untouched(file):
+            if not self._is_same_here(file):
                 return False
-        return not footprint.doubt
+        return not footprint.doubt and not (footprint.unchecked and self.terms.why_untrusted(footprint))
 
-    def _is_untouched(self, file: File) -> bool:
+    @cached_property
+    def _runs_tasks_here(self) -> bool:
+        return self._cluster.runs_tasks_here()
+
+    def _is_same_here(self, file: File) -> bool:
         roots = self._roots
         if roots is None:
             return True
         runs_anywhere, has_own_folders = _traits(file.site or self.site)
         if not runs_anywhere:  # Machines from one image have files with equal stamps.
             return False
-        if file.name.startswith(b"/"):
-            return is_untouched(file, file.name)
-        if self._is_uploaded or has_own_folders or (file.root and file.root not in roots.folders):
-            return False
-        return is_untouched(file, roots.path_of(file.name, file.root))
+        if not file.name.startswith(b"/"):
+            if self._is_uploaded or has_own_folders or (file.root and file.root not in roots.folders):
+                return False
+        if is_untouched(file, roots.path_of(file.name, file.root)):
+            return True
+        return self._runs_tasks_here and status_of(file, roots, is_quick=True) is Status.SAME
 
-    def request(self, footprint: Footprint, done: Callable[[str], None]) -> None:
-        """Calls `done` later, with why the footprint does not hold; empty if it does. Call it under the lock."""
-        self._waiting.append((footprint, done))
+    def request(self, key: bytes, footprint: Footprint, done: Callable[[str], None]) -> None:
+        """Calls `done` later, with why the footprint of the call with this key does not hold; empty if it does. Call it
+        under the lock."""
+        self._waiting.append((key, footprint, done))
         if not self._is_checking:
             self._start()
 
@@ -93,29 +107,37 @@ class FootprintChecks:
         self._is_checking = True
 
         def check() -> None:
-            self._handoff.post(partial(self._finish, batch, self.check([footprint for footprint, _ in batch])))
+            self._handoff.post(partial(self._finish, batch, self.check([each[:2] for each in batch])))
 
         try:
             start_thread("ftray-footprints", check)
         except NoThreadError as error:
+            self.terms.aftermath = self.terms.aftermath if self.is_ready else Aftermath()
             self._handoff.post_locked(partial(self._finish, batch, [not_checked(error)] * len(batch)))
 
     def _finish(self, batch: _Waiting, verdicts: list[str]) -> None:
-        for (_, done), why in zip(batch, verdicts, strict=True):
+        self.is_ready = True
+        for (_, _, done), why in zip(batch, verdicts, strict=True):
             done(why)
         self._is_checking = False
         if self._waiting:
             self._start()
 
-    def check(self, footprints: Sequence[Footprint]) -> list[str]:
-        """For each footprint, why it does not hold. Blocks. Call it without the lock."""
+    def check(self, calls: Sequence[tuple[bytes, Footprint]]) -> list[str]:
+        """For each key and footprint, why it does not hold. Blocks. Call it without the lock."""
+        terms = self.terms
         try:
-            verdicts = [each.doubt or self._why_lost(each.actors) for each in footprints]
-            files = [file for each, why in zip(footprints, verdicts) if not why for file in each.files]
-            statuses = self._statuses(files)
-            return [why or why_stale(each.files, statuses) for each, why in zip(footprints, verdicts)]
+            if not self.is_ready:
+                terms.aftermath = Aftermath()
+                terms.aftermath = self._cluster.compared_aftermath()
+            verdicts = [x.doubt or terms.why_untrusted(x) or self._why_lost(x.actors) for _, x in calls]
+            statuses = self._statuses([file for (_, x), why in zip(calls, verdicts) if not why for file in x.files])
+            return [
+                why or why_stale(footprint.files, statuses, partial(terms.excuses, key, footprint))
+                for (key, footprint), why in zip(calls, verdicts)
+            ]
         except Exception as error:
-            return [not_checked(error)] * len(footprints)
+            return [not_checked(error)] * len(calls)
 
     def _why_lost(self, actors: Sequence[Actor]) -> str:
         for actor in actors:
@@ -129,12 +151,12 @@ class FootprintChecks:
         statuses = dict.fromkeys(files, Status.SAME)
         by_site = defaultdict(list)
         for file in statuses:
-            if not self._is_untouched(file):
+            if not self._is_same_here(file):
                 by_site[file.site or self.site].append(file)
         for site, unknown in by_site.items():
             statuses |= self._cluster.statuses(msgspec.msgpack.decode(site, type=Site), unknown)
         for file, status in statuses.items():
-            if file.kind is Kind.OUTPUT and status is Status.MISSING:
+            if file.digest == ANY_CONTENT and status is Status.MISSING:  # The first rerun creates it again.
                 self._lost_outputs.add(file.name)
             elif file.digest == ANY_CONTENT and file.name in self._lost_outputs:
                 statuses[file] = Status.MISSING

@@ -1,46 +1,54 @@
 """Hashes files and folders, and compares them with what a footprint has recorded.
 
-Role: shell; it reads the real file system. Only regular files are opened, so a device or a FIFO loses no data and
-blocks nobody. The work for one file or tree is bounded.
+Role: shell; it reads the real file system. Only regular files and folders are opened, so a device or a FIFO loses no
+data and blocks nobody. The work for one file or tree is bounded.
+
+Rule: on NFS, `stat` may answer from a cache that is a minute old, and so may a lookup that has failed before. Opening
+the file, or its folder, asks the server.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from itertools import islice
+from itertools import filterfalse, islice
 from struct import Struct
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_digest
 
 from ftray.base import system
-from ftray.features.checkpoints.footprints.descriptors import identity_of
+from ftray.features.checkpoints.footprints.listener import NAMES_MAX, Stat
 from ftray.features.checkpoints.footprints.paths import Roots, is_bookkeeping
-from ftray.features.checkpoints.footprints.records import File, Kind, Status
-from ftray.features.checkpoints.footprints.sqlite_logs import log_of, merged_pages, read_commits
+from ftray.features.checkpoints.footprints.records import FOLDER, OUTPUTS, File, Kind, Status
+from ftray.features.checkpoints.footprints.system_calls import UNWATCHED
 
 with suppress(ImportError):  # A client on Windows imports this module too.
     import fcntl
 
 HASHED_BYTES_MAX = 1 << 30
 """What one task hashes of large files. Further ones count by size, modification time and samples."""
+SMALL_BYTES = 1 << 20
+REMEMBERED_MAX = 10_000
 TREE_ENTRIES_MAX = 10_000
-LISTED_ENTRIES_MAX = 1_000_000
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 256 << 10
 SAMPLES = 16
 SAMPLE_BYTES = 4096
 SAMPLED = b"sampled:"
 """Starts a digest that does not cover the whole content."""
 ANY_CONTENT = b"any"
-"""The digest of a file that only has to exist."""
+"""In the records of 0.3.0: the digest of a file that only has to exist."""
+SOME_FILE = b"file"
+"""The description of a regular file of which a call knows only that it exists."""
 TICK_NS = 20_000_000
 """The longest time for which a file system with fractions of seconds gives all changes the same time."""
 COARSE_TICK_NS = 2_000_000_000
+RACY_BYTES = 64 << 10
+"""A larger file is not expected to be written twice within a tick, with one size."""
 
 _STAMP = Struct("<QQqq")
 _FLOCK = Struct("hhqqi4x")
@@ -48,20 +56,26 @@ _F_OFD_GETLK = 36
 """Unlike F_GETLK, it also reports this process's locks. Some builds of Python lack the name."""
 
 
-class TooLargeError(OSError):
-    """A folder has too many entries to be hashed."""
-
-
 class State(NamedTuple):
-    """What `stat` says of a regular file or a folder."""
+    """What `stat` says of a path."""
 
+    stat: Stat
     stamp: int
-    size: int
-    modified_ns: int
     changed_ns: int
-    is_folder: bool
     is_settled: bool
     """The last change is so long ago that the next one will give another stamp."""
+
+    @property
+    def size(self) -> int:
+        return self.stat[2]
+
+    @property
+    def is_file(self) -> bool:
+        return stat.S_ISREG(self.stat[0])
+
+    @property
+    def is_folder(self) -> bool:
+        return stat.S_ISDIR(self.stat[0])
 
     @property
     def proof(self) -> int:
@@ -74,33 +88,54 @@ def stamp_of(found: os.stat_result) -> int:
     return xxh3_64_intdigest(_STAMP.pack(found.st_ino, found.st_size, found.st_mtime_ns % 2**63, found.st_ctime_ns))
 
 
-def state_of(path: bytes, kind: Kind = Kind.INPUT) -> State | None:
-    """None if there is neither a regular file nor a folder."""
+def state_of(path: bytes, follows: bool = True) -> State | None:
+    """None if there is nothing. This causes no event."""
     now_ns = int(system.wall_time() * 1e9)
+    if (found := _stat(path, follows)) is None:
+        return None
+    tick_ns = COARSE_TICK_NS if not found.st_ctime_ns % 10**9 else TICK_NS
+    is_large = found.st_size > RACY_BYTES and tick_ns == TICK_NS and stat.S_ISREG(found.st_mode)
+    is_settled = is_large or now_ns - found.st_ctime_ns > tick_ns
+    described = found.st_mode, found.st_ino, found.st_size, found.st_mtime_ns
+    return State(described, stamp_of(found), found.st_ctime_ns, is_settled)
+
+
+def _stat(path: bytes, follows: bool) -> os.stat_result | None:
+    flags = os.O_PATH if follows else os.O_PATH | os.O_NOFOLLOW
+    found = _stat_opened(path, flags)
+    if found is None:
+        folder = os.path.dirname(path)
+        while (around := _stat_opened(folder, os.O_DIRECTORY)) is None and len(folder) > 1:
+            folder = os.path.dirname(folder)
+        found = _stat_opened(path, flags) if around is None or _may_be_remote(around) else None
+    if found is not None and _may_be_remote(found) and (stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode)):
+        with suppress(OSError), _Opened(path) as descriptor:
+            return os.fstat(descriptor)
+    return found
+
+
+def _stat_opened(path: bytes, flags: int) -> os.stat_result | None:
     try:
-        found = os.stat(path)
-    except OSError:
+        descriptor = os.open(path, flags | UNWATCHED)
+    except (OSError, ValueError):
         return None
-    is_folder = stat.S_ISDIR(found.st_mode)
-    if not is_folder and not stat.S_ISREG(found.st_mode):
-        return None
-    is_settled = now_ns - found.st_ctime_ns > (TICK_NS if found.st_ctime_ns % 10**9 else COARSE_TICK_NS)
-    state = State(stamp_of(found), found.st_size, found.st_mtime_ns, found.st_ctime_ns, is_folder, is_settled)
-    if kind is Kind.DATABASE and (log := state_of(log_of(path))) is not None and log.size:
-        return joined([state, log])
-    return state
+    try:
+        return os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
 
 
-def joined(states: Sequence[State]) -> State:
-    """The state of several files that count as one."""
-    return State(
-        stamp=xxh3_64_intdigest(ascii([each.stamp for each in states]).encode()),
-        size=sum(each.size for each in states),
-        modified_ns=max(each.modified_ns for each in states),
-        changed_ns=max(each.changed_ns for each in states),
-        is_folder=False,
-        is_settled=all(each.is_settled for each in states),
-    )
+def _may_be_remote(found: os.stat_result) -> bool:
+    """A file system without a block device has the major number 0."""
+    return not os.major(found.st_dev)
+
+
+def description_of(found: Stat, path: bytes | None) -> bytes:
+    """What a test says. With its `path`, a file's size and time count too."""
+    mode, _, size, modified_ns = found
+    if not stat.S_ISREG(mode):
+        return FOLDER if stat.S_ISDIR(mode) else b"special"
+    return SOME_FILE if path is None else b"%d %x %d" % (size, xxh3_64_intdigest(path), modified_ns)
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -116,8 +151,9 @@ class _Opened:
     __slots__ = ("_descriptors",)
 
     def __init__(self, path: bytes) -> None:
-        kept = _locked.pop(identity_of(path), None) if _locked else None
-        self._descriptors = kept or [os.open(path, os.O_RDONLY | os.O_NONBLOCK)]
+        found = _stat_opened(path, os.O_PATH) if _locked else None
+        kept = None if found is None else _locked.pop((found.st_dev, found.st_ino), None)
+        self._descriptors = kept or [os.open(path, os.O_RDONLY | UNWATCHED)]
 
     def __enter__(self) -> int:
         return self._descriptors[0]
@@ -137,57 +173,65 @@ def _close_unless_locked(descriptors: list[int]) -> None:
         if lock == fcntl.F_UNLCK:
             os.close(descriptor)
         else:
-            _locked.setdefault(identity_of(descriptor), []).append(descriptor)
+            found = os.fstat(descriptor)
+            _locked.setdefault((found.st_dev, found.st_ino), []).append(descriptor)
 
 
-def file_digest(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
+def file_digest(path: bytes, state: State, sampled: bool) -> bytes:
     """The hash of a file that has just been found in this state. Raises OSError."""
-    return (_remembered_hash if state.is_settled else _hash)(path, kind, state, sampled)
+    return (_remembered_hash if state.is_settled else _hash)(path, state, sampled)
 
 
-def _hash(path: bytes, kind: Kind, state: State, sampled: bool) -> bytes:
+def _hash(path: bytes, state: State, sampled: bool) -> bytes:
     digest = xxh3_128()
+    _, _, size, modified_ns = state.stat
     with _Opened(path) as descriptor:
         if sampled:
-            digest.update(b"%d %d" % (state.size, state.modified_ns))
+            digest.update(b"%d %d" % (size, modified_ns))
             for index in range(SAMPLES + 1):
-                digest.update(os.pread(descriptor, SAMPLE_BYTES, max(0, state.size - SAMPLE_BYTES) * index // SAMPLES))
+                digest.update(os.pread(descriptor, SAMPLE_BYTES, max(0, size - SAMPLE_BYTES) * index // SAMPLES))
             return SAMPLED + digest.digest()
-        has_log = kind is Kind.DATABASE and os.path.isfile(log_of(path))
-        for chunk in _chunks_with_log(descriptor, log_of(path)) if has_log else _chunks(descriptor, state.size):
-            digest.update(chunk)
+        for offset in range(0, size, CHUNK_BYTES):
+            digest.update(os.pread(descriptor, min(CHUNK_BYTES, size - offset), offset))
     return digest.digest()
 
 
-_remembered_hash = lru_cache(maxsize=TREE_ENTRIES_MAX)(_hash)
+_remembered_hash = lru_cache(maxsize=REMEMBERED_MAX)(_hash)
 
 
-def _chunks(descriptor: int, size: int) -> Iterator[bytes]:
-    for offset in range(0, size, CHUNK_BYTES):
-        yield os.pread(descriptor, min(CHUNK_BYTES, size - offset), offset)
+class Budget:
+    """Bounds how much of large files is hashed whole."""
 
+    __slots__ = ("_spent_bytes",)
 
-def _chunks_with_log(database: int, log_path: bytes) -> Iterator[bytes]:
-    with _Opened(log_path) as log:
-        if (commits := read_commits(log)) is None:
-            yield from _chunks(database, os.fstat(database).st_size)
-        else:
-            yield from merged_pages(database, log, commits)
+    def __init__(self) -> None:
+        self._spent_bytes = 0
+
+    def digest(self, path: bytes, state: State) -> bytes:
+        """The hash of a file; empty if it cannot be read, or is no longer in that state."""
+        is_small = state.size <= SMALL_BYTES
+        is_whole = is_small or self._spent_bytes + state.size <= HASHED_BYTES_MAX
+        self._spent_bytes += state.size if is_whole and not is_small else 0
+        try:
+            digest = file_digest(path, state, not is_whole)
+        except OSError:
+            return b""
+        now = state_of(path)
+        return digest if now is not None and now.stamp == state.stamp else b""
 
 
 # --- folders ----------------------------------------------------------------------------------------------------------
 
 
-def names_in(folder: bytes, patterns: Sequence[str]) -> set[bytes]:
-    """The entries that match one of the patterns, or all if there are none. Raises OSError."""
-    names = set()
+def _listing_digest(folder: bytes, state: State, patterns: Sequence[str], own_names: Sequence[bytes]) -> bytes:
+    """Raises OSError."""
     with os.scandir(folder) as entries:
-        for entry in islice(entries, LISTED_ENTRIES_MAX):
-            if not is_bookkeeping(entry.name) and (not patterns or any(_matches(entry, each) for each in patterns)):
-                names.add(entry.name)
-        if next(entries, None) is not None:
-            raise TooLargeError
-    return names
+        listed = islice(entries, NAMES_MAX + 1)
+        names = {entry.name for entry in listed if not patterns or any(_matches(entry, each) for each in patterns)}
+    return names_digest(names.difference(own_names))
+
+
+_remembered_listing = lru_cache(maxsize=REMEMBERED_MAX)(_listing_digest)
 
 
 def _matches(entry: os.DirEntry[bytes], pattern: str) -> bool:
@@ -196,34 +240,28 @@ def _matches(entry: os.DirEntry[bytes], pattern: str) -> bool:
 
 
 def names_digest(names: Iterable[bytes]) -> bytes:
-    return xxh3_128_digest(b"/".join(sorted(names)))
+    return xxh3_128_digest(b"/".join(sorted(filterfalse(is_bookkeeping, names))))
 
 
-def files_below(folder: bytes) -> dict[bytes, State]:
-    """The files in a tree that are not hidden, sorted by path. Raises OSError."""
-    files = {}
-    count = 0
+def _tree_digest(folder: bytes, sampled: bool) -> bytes:
+    """The hash of the files in a tree that are not hidden, as 0.3.0 has recorded it. Raises OSError."""
+    files: dict[bytes, State] = {}
     ahead = [folder]
     for each in ahead:
         with os.scandir(each) as entries:
             for entry in entries:
-                count += 1
-                if count > TREE_ENTRIES_MAX:
-                    raise TooLargeError
+                if len(ahead) + len(files) > TREE_ENTRIES_MAX:
+                    raise OSError("the folder has too many entries")
                 if entry.name.startswith(b".") or is_bookkeeping(entry.name):
                     continue
                 if entry.is_dir():
                     ahead.append(entry.path)
-                elif (state := state_of(entry.path)) is not None:
+                elif (state := state_of(entry.path)) is not None and state.is_file:
                     files[entry.path] = state
-    return dict(sorted(files.items()))
-
-
-def tree_digest(folder: bytes, files: dict[bytes, State], sampled: bool) -> bytes:
-    """The hash of what `files_below` has found. Raises OSError."""
+    sampled = sampled or sum(state.size for state in files.values()) > HASHED_BYTES_MAX
     digest = xxh3_128()
-    for path, state in files.items():
-        content = b"%d %d" % (state.size, state.modified_ns) if sampled else file_digest(path, Kind.INPUT, state, False)
+    for path, state in sorted(files.items()):
+        content = b"%d %d" % state.stat[2:] if sampled else file_digest(path, state, False)
         digest.update(path[len(folder) :] + b"\0" + content)
     return (SAMPLED if sampled else b"") + digest.digest()
 
@@ -232,46 +270,54 @@ def tree_digest(folder: bytes, files: dict[bytes, State], sampled: bool) -> byte
 
 
 def is_untouched(file: File, path: bytes) -> bool:
-    """Whether one `stat` shows that this is the very file that was recorded, and that nobody has written it since."""
-    if file.kind is Kind.DATABASE:
-        state = state_of(path, Kind.DATABASE)
-        return state is not None and state.stamp == file.stamp
-    try:
-        return stamp_of(os.stat(path)) == file.stamp
-    except (OSError, ValueError):
-        return False
+    """Whether this is the very file that was recorded, and nobody has written it since."""
+    found = _stat(path, follows=True) if file.stamp and not _has_log(file, path) else None
+    return found is not None and stamp_of(found) == file.stamp
 
 
-def status_of(file: File, roots: Roots) -> Status:
-    found = [_status_at(file, path) for path in roots.candidates(file)]
-    if file.kind is Kind.OUTPUT:  # The stored result has the recorded path, wherever the job is now.
-        return found[0]
-    return Status.CHANGED if Status.CHANGED in found else max(found)
+def _has_log(file: File, path: bytes) -> bool:
+    log = state_of(os.path.realpath(path) + b"-wal") if file.kind is Kind.DATABASE else None
+    return log is not None and log.size > 0
 
 
-def _status_at(file: File, path: bytes) -> Status:
-    state = state_of(path, file.kind)
-    if state is None:
-        return Status.MISSING
-    if state.stamp == file.stamp or file.digest == ANY_CONTENT:
-        return Status.SAME
-    if not file.digest:
+def status_of(file: File, roots: Roots, is_quick: bool = False) -> Status:
+    """With `is_quick`, a file counts as changed if much would have to be read to tell."""
+    found = [_status_at(file, path, is_quick) for path in roots.candidates(file)]
+    if Status.CHANGED in found:
         return Status.CHANGED
+    return min(found) if file.kind in OUTPUTS else max(found)
+
+
+def _status_at(file: File, path: bytes, is_quick: bool) -> Status:
+    state = state_of(path, follows=file.kind is not Kind.LINK)
+    if state is None:
+        return Status.SAME if file.kind is Kind.ABSENT else Status.MISSING
+    if file.digest == ANY_CONTENT or (state.stamp == file.stamp and not _has_log(file, path)):
+        return Status.SAME
     try:
-        digest = _present_digest(file, path, state)
+        digest = _present_digest(file, path, state, is_quick) if file.digest else None
     except OSError:
         return Status.CHANGED
     if digest == file.digest:
         return Status.SAME
-    return Status.MISSING if digest == names_digest(()) and state.is_folder else Status.CHANGED  # It was cleaned up.
+    return Status.MISSING if state.is_folder and digest == names_digest(()) else Status.CHANGED
 
 
-def _present_digest(file: File, path: bytes, state: State) -> bytes:
-    sampled = file.digest.startswith(SAMPLED)
+def _present_digest(file: File, path: bytes, state: State, is_quick: bool) -> bytes | None:
+    """Raises OSError."""
+    if file.kind is Kind.TESTED:
+        now = description_of(state.stat, None if file.digest == SOME_FILE else path)
+        recorded, found = file.digest.split(), now.split()
+        is_copy = len(found) == len(recorded) > 1 and found[0] == recorded[0] and found[1] != recorded[1]
+        return file.digest if is_copy else now  # A job in another folder has its files from another time.
+    if file.kind is Kind.LINK:
+        return os.readlink(path)
     if file.kind is Kind.LISTING:
-        return names_digest(names_in(path, file.patterns).difference(file.own_names))
-    if file.kind is not Kind.TREE:
-        return file_digest(path, file.kind, state, sampled or state.size > HASHED_BYTES_MAX)
-    if not (files := files_below(path)):
-        return names_digest(())
-    return tree_digest(path, files, sampled or sum(each.size for each in files.values()) > HASHED_BYTES_MAX)
+        listing = _remembered_listing if state.is_settled else _listing_digest
+        return listing(path, state, file.patterns, file.own_names)
+    sampled = file.digest.startswith(SAMPLED)
+    if file.kind is Kind.TREE:
+        return None if is_quick else _tree_digest(path, sampled)
+    if not state.is_file or _has_log(file, path) or (is_quick and state.size > SMALL_BYTES):
+        return None
+    return file_digest(path, state, sampled or state.size > HASHED_BYTES_MAX)

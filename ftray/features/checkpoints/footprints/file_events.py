@@ -1,337 +1,205 @@
-"""Turns Python's audit events into accesses of files, and says which of the user's code has caused each.
+"""Gives each of the kernel's events to the call or import that has caused it.
 
-Role: shell. The hook never raises an error of its own. It cannot be removed, so a process has one, which passes events
-to the handlers of the present session.
+Role: shell. An event of a thread that runs a call, or imports a module, belongs to that alone. Events of other threads
+and of child processes belong to all that are *open*. What happens between calls, as while arguments are unpickled,
+belongs to the next one.
 
-pyarrow and polars open files in native code, without events. They pass each path through `os.path.expanduser` first,
-so that function is wrapped. So is `os.path.realpath`, because a link that a task has resolved may be changed later.
-`descriptors.py` wraps `os.open`, for its `dir_fd`, and `sqlite_attachments.py` wraps `sqlite3.connect`.
-
-Rejected: replacing `open` (preloaded libraries hold the original); reading /proc/self/fd (it misses short reads).
+Python's search for modules lists folders, and ftray lists folders and makes connections. Neither says anything about a
+call, so an audit hook has the listener leave them out. The evidence about code covers what an import finds.
 """
 
 from __future__ import annotations
 
 import os
-import re
+import stat
 import sys
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cache, wraps
-from itertools import takewhile
-from types import CodeType, FrameType
-from typing import Any, NamedTuple
-from urllib.parse import unquote, urlsplit
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib import _bootstrap  # type: ignore[attr-defined, unused-ignore]
+from importlib.machinery import ModuleSpec
+from threading import RLock, get_native_id
+from typing import TYPE_CHECKING, Any
 
-from ftray.base import system
-from ftray.base.origins import is_users_module
-from ftray.base.wire.user_signals import uninterrupted
-from ftray.features.checkpoints.footprints import sqlite_attachments
-from ftray.features.checkpoints.footprints.descriptors import WRAPPED_OPEN_CODE, OpenFolders, may_pass_opener, wrap_open
-from ftray.features.checkpoints.footprints.paths import Roots, paths_in_command
-from ftray.features.checkpoints.footprints.records import FILES_MAX, Kind
-from ftray.features.checkpoints.footprints.task_files import Access, Use
-from ftray.features.checkpoints.watching import is_import
-from ftray.owner.shell.runtime.interrupts import WRAPPER_CODE
+from ftray.base.origins import file_of, is_users_file
+from ftray.features.checkpoints.footprints.listener import CONNECT
+from ftray.features.checkpoints.footprints.paths import Roots
+from ftray.features.checkpoints.footprints.task_files import TaskFiles
 
-PATTERNS_MAX = 16
-_EXPANDED = "ftray.expanduser"
-_RESOLVED = "ftray.realpath"
-_ATTACHING = "ftray.sqlite3.attach"
-_ATTACHED = "ftray.sqlite3.attached"
-_NATIVE_READERS = ("pyarrow", "polars")
-_CODE_FINDERS = frozenset(
-    ("importlib._bootstrap", "importlib.metadata", "importlib_metadata", "pkg_resources", "zipimport", "ctypes.util")
-)
-_SOURCE_READERS = frozenset(("linecache", "tokenize", "importlib._bootstrap_external"))
-_WILDCARD = re.compile(r"[*?[]")
-_GLOB_FUNCTIONS = ("_iterdir", "_select_from", "_iterate_directories", "select_")
+if TYPE_CHECKING:
+    from ftray.features.checkpoints.footprints.kernel_watch import KernelWatch
 
-_handlers: dict[str, Callable[..., None]] = {}
-_attaching: dict[int, tuple[Origin, sqlite_attachments.OpenFiles]] = {}
-"""By thread: its `ATTACH` statement whose file is not known yet, and the databases that were open before."""
+_CODE_FINDERS = ("importlib._bootstrap", "importlib.metadata", "importlib_metadata", "pkg_resources", "ftray.")
+_SKIPPED = {"os.listdir": _CODE_FINDERS, "os.scandir": _CODE_FINDERS, "socket.connect": ("ftray.",)}
+"""By audit event: the modules for which it is left out."""
 
-Stack = tuple[tuple[CodeType, int], ...]
+_watch: KernelWatch | None = None
+"""This outlives a session in local mode."""
+
+Scope = TaskFiles | bool
+"""Who gets a thread's events: that collector, all open ones if it is True, and nobody if it is False."""
 
 
-class Origin(NamedTuple):
-    """The stack of an access."""
-
-    frames: list[FrameType]
-    """The frames of the user's code, innermost first."""
-    modules: list[str]
-    """The modules of the frames between the access and the user's code."""
-    is_import: bool
-    """The last of `frames` executes a module that is being imported."""
-    stack: Stack
-    """The code of each frame, and its position at the time of the access."""
-
-
-def _hook(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _handlers:
-        try:
-            frame = sys._getframe(1)
-            if frame.f_code is WRAPPED_OPEN_CODE:
-                arguments = (*arguments, frame.f_locals["dir_fd"])
-                frame = sys._getframe(2)
-            elif frame.f_code is sqlite_attachments.WRAPPED_CONNECT_CODE:
-                frame = sys._getframe(2)
-            if (origin := _origin(frame)) is not None:
-                _handlers[event](origin, *arguments)
-        except (OSError, ValueError, TypeError, LookupError, AttributeError, RuntimeError):
-            pass  # The operation itself reports an invalid path.
-
-
-@cache
-def watch_attached_databases() -> None:
-    """Call it only in a process that defers its signal handlers."""
-    sqlite_attachments.wrap_connect(_authorize)
-
-
-@uninterrupted
-def _authorize(action: int, name: str | None, *_: object) -> int:
-    """SQLite would discard an exception from here, and refuse the statement."""
-    if _attaching:
-        _hook(_ATTACHED, ())
-    if action == sqlite_attachments.SQLITE_ATTACH:
-        _hook(_ATTACHING, (name,))
-        if system.get_ident() in _attaching:
-            sqlite_attachments.after_statement(sys._getframe(1), _on_attached)
-    return sqlite_attachments.SQLITE_OK
-
-
-def _on_attached() -> None:
-    if (handler := _handlers.get(_ATTACHED)) is not None:
-        with suppress(OSError):
-            handler(None)
-
-
-@cache
-def _install() -> None:
-    expanduser = os.path.expanduser
-    realpath = os.path.realpath
-
-    @wraps(expanduser)
-    def watched_expanduser(path: Any) -> Any:
-        expanded = expanduser(path)
-        caller = sys._getframe().f_back
-        if caller is not None and str(caller.f_globals.get("__name__")).startswith(_NATIVE_READERS):
-            _hook(_EXPANDED, (expanded,))
-        return expanded
-
-    @wraps(realpath)
-    def watched_realpath(filename: Any, **options: Any) -> Any:
-        resolved = realpath(filename, **options)
-        if resolved != os.path.abspath(filename):
-            _hook(_RESOLVED, (filename, resolved))
-        return resolved
-
-    os.path.expanduser = watched_expanduser
-    os.path.realpath = watched_realpath
-    wrap_open()
-    sys.addaudithook(_hook)
-
-
-def _origin(frame: FrameType | None) -> Origin | None:
-    """None for what ftray does itself, and for the work of importing anything but the user's own statements."""
-    frames: list[FrameType] = []
-    modules: list[str] = []
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if is_users_module(module):
-            frames.append(frame)
-            if is_import(frame):
-                return Origin(frames, modules, True, _stack_of(frames))
-        elif module.startswith("ftray.") and module != __name__:
-            if frames or _calls_task(frame):
-                break
-            if frame.f_back is None or not _calls_task(frame.f_back):
-                return None
-        elif not frames:
-            if module in _CODE_FINDERS:
-                return None
-            modules.append(module)
-        frame = frame.f_back
-    return Origin(frames, modules, False, _stack_of(frames))
-
-
-def _stack_of(frames: list[FrameType]) -> Stack:
-    return tuple([(frame.f_code, frame.f_lasti) for frame in frames])
-
-
-def _calls_task(frame: FrameType) -> bool:
-    """Whether ftray's frame has called a task's function, which may belong to an installed package."""
-    return frame.f_code is WRAPPER_CODE
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in _SKIPPED and _watch is not None:
+        with suppress(ValueError):  # Native code has no frame.
+            if str(sys._getframe(1).f_globals.get("__name__")).startswith(_SKIPPED[event]):
+                _watch.skip()
 
 
 class FileEvents:
-    """Calls `on_access` for each access until `close`. `is_wanted` spares the work for stacks that interest nobody."""
+    """`on_import` gets the name of each of the user's modules, and the files that its statements have used. `server` is
+    the pid of the fork server, or 0 in local mode."""
 
-    def __init__(
-        self, roots: Roots, is_wanted: Callable[[Origin], bool], on_access: Callable[[Access, Origin], None]
-    ) -> None:
-        self._roots = roots
-        self._is_wanted = is_wanted
-        self._on_access = on_access
-        self.patterns: set[str] = set()
-        """The parts of the running task's glob patterns. A glob lists its folders lazily, so all of them apply."""
-        self._links: dict[bytes, bytes] = {}
-        """The paths with symbolic links that the running task has resolved, by their targets."""
-        self._folders = OpenFolders()
-        _install()
-        _handlers.update(
-            {
-                "open": self._on_open,
-                "os.listdir": self._on_listing,
-                "os.scandir": self._on_listing,
-                "glob.glob": lambda origin, pattern, recursive: self._on_glob(os.fsdecode(pattern)),
-                "pathlib.Path.glob": self._on_path_glob,
-                "pathlib.Path.rglob": lambda origin, folder, text: self._on_path_glob(origin, folder, f"**/{text}"),
-                "os.mkdir": self._on_mkdir,
-                "os.rename": self._on_rename,
-                "sqlite3.connect": self._on_database,
-                "subprocess.Popen": lambda origin, program, words, folder, env: self._on_command(origin, words, folder),
-                "os.system": self._on_command,
-                _ATTACHING: self._on_attaching,
-                _ATTACHED: lambda origin: self._find_attached(system.get_ident()),
-                _EXPANDED: self._on_native_path,
-                _RESOLVED: self._on_resolved,
-            }
-        )
+    def __init__(self, roots: Roots, server: int, on_import: Callable[[str, TaskFiles], None]) -> None:
+        self.roots = roots
+        self._server = server
+        self._on_import = on_import
+        self._pid = os.getpid()
+        self._lock = RLock()
+        self.is_started = False
+        self.refusal = ""
+        """Why this process cannot be watched."""
+        self._scopes: dict[int, Scope] = {}
+        self._open: dict[int, TaskFiles] = {}
+        self._between = self.collector()
+        self.sockets: dict[int, int] = {}
+        """The inodes of the connections that calls have made, by descriptor."""
+        self.scripts: set[bytes] = set()
+        """The file names of the functions that have arrived by value. A node may have them in another folder."""
+        self._sources: tuple[int, set[bytes]] = 0, set()
+        self._originals = {name: vars(_bootstrap)[name] for name in ("_find_and_load_unlocked", "_load_unlocked")}
+        vars(_bootstrap).update(_find_and_load_unlocked=self._find_and_load, _load_unlocked=self._load)
 
     def close(self) -> None:
-        _handlers.clear()
-        _attaching.clear()
+        vars(_bootstrap).update(self._originals)
 
-    def flush(self) -> None:
-        """Reports the attached databases that no statement has used yet. A later task may use them."""
-        for thread in list(_attaching):
+    def start(self) -> None:
+        """Has the kernel watch this process from now on."""
+        global _watch
+        with self._lock:
+            if self.is_started or self._pid != os.getpid():
+                return
+            self.is_started = True
+            if _watch is None or _watch.pid != self._pid:
+                _watch = None
+                from ftray.features.checkpoints.footprints.kernel_watch import KernelWatch
+
+                try:
+                    _watch = KernelWatch(self.roots.ignored, self._server)
+                except OSError as error:
+                    self.refusal = str(error)
+                    return
+                sys.addaudithook(_on_audit_event)
+
+    def collector(self) -> TaskFiles:
+        return TaskFiles(self.roots, self._is_code)
+
+    def _is_code(self, path: bytes) -> bool:
+        """Warnings and tracebacks read sources."""
+        if not path.endswith(b".py"):
+            return False
+        if self._sources[0] != len(sys.modules):
+            self._sources = len(sys.modules), {os.fsencode(file_of(each)) for each in list(sys.modules.values())}
+        return os.path.basename(path) in self.scripts or path in self._sources[1]
+
+    # --- who gets events ----------------------------------------------------------------------------------------------
+
+    def open(self) -> TaskFiles:
+        """Returns the collector of a call that begins in this thread."""
+        with self._lock:
+            self._scopes.setdefault(get_native_id(), True)
+            files = self.take_between()
+            if not self._server and files:  # In local mode, that was the program's own work.
+                files = self.collector()
+            self._open[id(files)] = files
+        return files
+
+    def take_between(self) -> TaskFiles:
+        """What has happened outside of calls."""
+        with self._lock:
+            self.dispatch()
+            files, self._between = self._between, self.collector()
+        files.used_network = False
+        return files
+
+    def finish(self, files: TaskFiles) -> None:
+        """Gives a collector its last events."""
+        if id(files) in self._open:
+            with self._lock:
+                self.dispatch()
+                self.forget(files)
+
+    def forget(self, files: TaskFiles) -> None:
+        with self._lock:
+            self._open.pop(id(files), None)
+
+    def enter(self, scope: Scope) -> Scope:
+        """Sets who gets the calling thread's events, and returns who did."""
+        thread = get_native_id()
+        with self._lock:
+            self.dispatch()
+            before = self._scopes.get(thread, True)
+            self._scopes[thread] = scope
+        return before
+
+    @contextmanager
+    def unwatched(self) -> Iterator[None]:
+        """For ftray's own work."""
+        before = self.enter(False)
+        try:
+            yield
+        finally:
+            self.enter(before)
+
+    def dispatch(self) -> None:
+        with self._lock:
+            if _watch is None or not _watch.has_events:
+                return
+            for event in _watch.take():
+                scope = self._scopes.get(event[0])
+                if isinstance(scope, TaskFiles):
+                    receivers = [scope]
+                elif scope is False:
+                    continue
+                else:
+                    receivers = [*self._open.values(), *([self._between] if scope or not self._open else ())]
+                for files in receivers:
+                    files.add(event)
+                if event[2] == CONNECT and event[1] and self._open and isinstance(descriptor := event[6], int):
+                    with suppress(OSError):
+                        self.sockets[descriptor] = os.fstat(descriptor).st_ino
+
+    def has_connections(self) -> bool:
+        """Whether a connection of an earlier call is still open. Its use causes no event."""
+        for descriptor, inode in list(self.sockets.items()):
             with suppress(OSError):
-                self._find_attached(thread)
+                if stat.S_ISSOCK((found := os.fstat(descriptor)).st_mode) and found.st_ino == inode:
+                    return True
+            self.sockets.pop(descriptor, None)
+        return False
 
-    def on_task_ended(self) -> None:
-        self.patterns.clear()
-        self._links.clear()
-        self._folders.clear()
+    # --- imports ------------------------------------------------------------------------------------------------------
 
-    def _emit(
-        self, origin: Origin, given: Any, use: Use, kind: Kind = Kind.INPUT, patterns: tuple[str, ...] = ()
-    ) -> None:
-        if not self._is_wanted(origin):
-            return
-        spelled = os.fsencode(given)
-        path = os.path.realpath(spelled) if b"/../" in spelled else os.path.abspath(spelled)
-        if path.endswith((b".py", b".pyc")) and not _SOURCE_READERS.isdisjoint(origin.modules):
-            return  # A warning or a traceback shows a line. The evidence about code covers what matters there.
-        by_library = not all(module.startswith("pathlib") for module in origin.modules)
-        if not self._roots.is_ignored(path, by_library):
-            self._on_access(Access(path, not spelled.startswith(b"/"), use, kind, patterns), origin)
-            if linked := self._through_link(path):
-                access = Access(os.path.abspath(linked), not linked.startswith(b"/"), use, kind, patterns)
-                self._on_access(access, origin)
+    def _find_and_load(self, *arguments: Any) -> Any:
+        before = self.enter(False)
+        try:
+            return self._originals["_find_and_load_unlocked"](*arguments)
+        finally:
+            self.enter(before)
 
-    def _through_link(self, path: bytes) -> bytes:
-        """The same file below a link that the task has resolved; empty if there is none."""
-        target = path if self._links else b""
-        while target and target not in self._links:
-            target = target.rpartition(b"/")[0]
-        return self._links[target] + path[len(target) :] if target else b""
-
-    def _on_resolved(self, origin: Origin, given: Any, resolved: Any) -> None:
-        link = os.fsencode(given)
-        if self._is_wanted(origin) and len(self._links) < FILES_MAX and b"/../" not in link:
-            if not self._roots.is_ignored(os.path.abspath(link), by_library=False):
-                self._links[os.fsencode(resolved)] = link
-
-    def _on_open(self, origin: Origin, name: Any, mode: str | None, flags: int, dir_fd: int | None = -1) -> None:
-        """`mode` is None for `os.open`. Only the wrapper of that function gives a `dir_fd`."""
-        if isinstance(name, int):
-            return
-        path = self._folders.path_of(name, dir_fd)
-        guesses = self._folders.guesses(path) if mode is None and dir_fd == -1 else []
-        for guess in guesses:
-            self._emit(origin, guess, Use.NAME)
-        if flags & (os.O_APPEND | os.O_WRONLY | os.O_TRUNC | os.O_EXCL):
-            if "tempfile" in origin.modules and os.path.isdir(path):  # Its opener chooses a name in that folder.
-                return
-            if guesses or (mode is not None and origin.frames and may_pass_opener(origin.frames[0])):
-                self._emit(origin, path, Use.NAME)  # The file that is written may be in another folder.
-            else:
-                self._emit(origin, path, Use.APPEND if flags & os.O_APPEND else Use.WRITE)
-        elif mode is None and os.path.isdir(path):
-            self._folders.add(path)
-        else:
-            self._emit(origin, path, Use.NAME if flags & (os.O_RDWR | os.O_CREAT) else Use.READ)
-
-    def _on_mkdir(self, origin: Origin, name: Any, mode: int, dir_fd: int) -> None:
-        if self._is_wanted(origin) and not os.path.exists(path := self._folders.path_of(name, dir_fd)):
-            self._emit(origin, path, Use.WRITE)
-
-    def _on_rename(self, origin: Origin, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
-        self._emit(origin, self._folders.path_of(target, target_fd), Use.WRITE)
-
-    def _on_glob(self, pattern: str) -> None:
-        *folders, last = (pattern if pattern.isprintable() else "*").rstrip("/").split("/")
-        self.patterns.update(part + "/" for part in folders if _WILDCARD.search(part))
-        self.patterns.add(last or "*")
-
-    def _on_path_glob(self, origin: Origin, folder: Any, pattern: Any) -> None:
-        """`Path.glob` does not try to list a folder that is absent."""
-        self._on_glob(str(pattern))
-        start = os.path.join(folder, *takewhile(lambda part: not _WILDCARD.search(part), str(pattern).split("/")))
-        if not os.path.exists(start):
-            self._emit(origin, start, Use.READ)
-
-    def _on_listing(self, origin: Origin, path: Any) -> None:
-        if isinstance(path, int):
-            if "shutil" in origin.modules:  # `rmtree` lists a folder only to delete it.
-                return
-            path = self._folders.folder_of(path)
-        is_filtered = len(self.patterns) <= PATTERNS_MAX and _is_in_glob(sys._getframe())
-        self._emit(origin, path or ".", Use.READ, Kind.LISTING, tuple(sorted(self.patterns)) if is_filtered else ())
-
-    def _on_database(self, origin: Origin, database: Any) -> None:
-        path = os.fsdecode(database)
-        use = Use.NAME
-        if path.startswith("file:"):
-            uri = urlsplit(path)
-            path = unquote(uri.path)
-            if "mode=ro" in uri.query:
-                use = Use.READ
-        if path not in ("", ":memory:"):
-            self._emit(origin, path, use, Kind.DATABASE)
-
-    def _on_attaching(self, origin: Origin, literal: str | None) -> None:
-        if literal is not None:
-            self._on_database(origin, literal)
-        elif self._is_wanted(origin):
-            # A device is no input, but its access records the caches before the task can put the connection there.
-            self._emit(origin, os.devnull, Use.NAME)
-            _attaching[system.get_ident()] = origin, sqlite_attachments.open_databases()
-
-    def _find_attached(self, thread: int) -> None:
-        if (statement := _attaching.pop(thread, None)) is not None:
-            origin, before = statement
-            for _, path in sorted(sqlite_attachments.open_databases() - before):
-                self._emit(origin, path, Use.NAME, Kind.DATABASE)
-
-    def _on_command(self, origin: Origin, command: Any, folder: Any = None) -> None:
-        if self._is_wanted(origin):
-            for path in paths_in_command(command, folder):
-                if not os.path.isdir(path):
-                    self._emit(origin._replace(modules=["subprocess"]), path, Use.NAME)
-
-    def _on_native_path(self, origin: Origin, path: Any) -> None:
-        path = os.fsdecode(path)
-        if (wildcard := _WILDCARD.search(path)) is not None and not os.path.exists(path):
-            path = os.path.dirname(path[: wildcard.start()])
-        self._emit(origin, path, Use.NAME)
-
-
-def _is_in_glob(frame: FrameType | None) -> bool:
-    """Whether `glob` or `Path.glob` lists a folder. If this misses a version of Python, all names there count."""
-    while frame is not None and not is_users_module(module := str(frame.f_globals.get("__name__"))):
-        if module.startswith(("glob", "pathlib")) and frame.f_code.co_name.startswith(_GLOB_FUNCTIONS):
-            return True
-        frame = frame.f_back
-    return False
+    def _load(self, spec: ModuleSpec) -> Any:
+        """Any task of this worker may leave something in a user's module that a checkpointed one uses later."""
+        load = self._originals["_load_unlocked"]
+        if not (self._server or self._open) or not spec.has_location or not is_users_file(str(spec.origin)):
+            return load(spec)
+        self.start()
+        files = self.collector()
+        with self._lock:
+            before = self.enter(files)
+            self._open[id(files)] = files
+        try:
+            return load(spec)
+        finally:
+            self.enter(before)
+            self.finish(files)
+            self._on_import(spec.name, files)

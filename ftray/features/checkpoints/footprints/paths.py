@@ -1,4 +1,4 @@
-"""Names files so that a job in another folder finds its own, and finds the paths in arguments, results and commands.
+"""Says which paths belong to the machine, and names the others so that a job in another folder finds its own.
 
 Role: shell; it reads the working directory and the import path. Paths are bytes, since they need not be valid text.
 """
@@ -7,64 +7,75 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
-import shutil
 import sys
 from collections.abc import Iterable
-from contextlib import suppress
-from itertools import islice, pairwise
-from pathlib import PurePath
-from types import SimpleNamespace
-from typing import Any
 
-from ftray.base.origins import STANDARD_FOLDER, is_installed_path, is_users_module
+from ftray.base.origins import FTRAY_FOLDER, STANDARD_FOLDER, is_installed_path
+from ftray.base.token_variables import TOKEN_FILE_VARIABLE
 from ftray.features.checkpoints import formats
-from ftray.features.checkpoints.footprints.records import File
+from ftray.features.checkpoints.footprints.listener import is_ignored
+from ftray.features.checkpoints.footprints.records import OUTPUTS, File
 
-VALUES_MAX = 2_000
-"""The most values inside a call's arguments, or inside its result, that are searched for paths."""
-WORDS_MAX = 32
-"""After this many strings, only those with a dot or a slash are taken for paths."""
-PATH_CHARACTERS_MAX = 1024
-
-_STANDARD = os.fsencode(os.path.dirname(STANDARD_FOLDER))
-_OF_THE_MACHINE = (b"/proc/", b"/sys/", b"/dev/fd/", b"/dev/std", _STANDARD + b"/")
-_OF_PYTHON = re.compile(rb"/(site-packages|dist-packages|__pycache__)(/|$)")
-_OF_LIBRARIES = (
-    "/bin/", "/sbin/", "/lib/", "/usr/bin/", "/usr/sbin/", "/usr/lib/", "/usr/share/", "/var/cache/", "/run/secrets/",
-    "/var/run/", "/etc/ssl/", "/etc/pki/", "/etc/fonts/", "/etc/hosts", "/etc/hostname", "/etc/resolv.conf",
-    "/etc/machine-id", "/etc/os-release", "/etc/mime.types", "/etc/localtime", "/etc/timezone", "/etc/passwd",
-    "~/.cache/", "~/.aws/", "~/.azure/", "~/.kube/", "~/.ssh/", "~/.netrc", "~/.triton/", "~/.config/gcloud/",
-    "~/.config/matplotlib/",
-)  # fmt: skip
-"""System files, caches and credentials, which count only if the user's own code opens them."""
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME", "MPLCONFIGDIR", "NUMBA_CACHE_DIR", "TRITON_CACHE_DIR")
+_OF_THE_KERNEL = "/proc/ /sys/ /dev/fd/ /dev/std /dev/null /dev/tty /dev/pts/ /dev/nvidia /dev/shm/sem. /dev/shm/__KMP"
+_OF_THE_SYSTEM = """
+    /bin/ /sbin/ /lib/ /lib64/ /usr/bin/ /usr/sbin/ /usr/lib/ /usr/lib64/ /usr/libexec/ /usr/local/lib/ /usr/local/cuda
+    /usr/share/locale /usr/share/fonts/ /usr/share/fontconfig/ /usr/share/ca-certificates/ /etc/alternatives/
+    /etc/ssl/ /etc/pki/ /etc/fonts/ /etc/host /etc/resolv.conf /etc/nsswitch.conf /etc/gai.conf /etc/passwd /etc/group
+    /etc/machine-id /etc/os-release /etc/mime.types /etc/localtime /etc/timezone /var/run/ /run/systemd/ /etc/ld.so.
+"""
+_CREDENTIALS = "/run/secrets/ ~/.aws/ ~/.azure/ ~/.kube/ ~/.ssh/ ~/.netrc ~/.config/gcloud/ ~/.cache/huggingface/token"
+_OF_COMPILERS = """
+    ~/.nv/ ~/.triton/ ~/.cache/fontconfig/ ~/.cache/matplotlib/ ~/.cache/numba/ ~/.cache/pip/ ~/.cache/uv/
+    /tmp/torchinductor_
+"""
+_COMPILER_VARIABLES = ("MPLCONFIGDIR", "NUMBA_CACHE_DIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR")
+_OF_DOWNLOADS = "/usr/share/ /var/cache/ ~/.cache/huggingface/ ~/.cache/torch/"
+_DOWNLOAD_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "TORCH_HOME")
+_KEY_VARIABLES = (TOKEN_FILE_VARIABLE, "FTRAY_TLS_DIR")
+_OF_JOBS = re.compile(rb"/environments/|/job-files/")
+"""The folders in which a node keeps its copies of jobs' files."""
+_STANDARD = os.fsencode(STANDARD_FOLDER)
 
 
 class Roots:
-    """The folders with which a job's files move: its working directory, and those from which it imports its modules."""
+    """The folders with which a job's files move: its working directory, and those from which it imports its modules.
+    `session` is the node's folder, if there is one."""
 
-    def __init__(self, working_dir: str) -> None:
+    def __init__(self, working_dir: str, session: str = "") -> None:
         self.working_dir = os.fsencode(working_dir or "/")
         imported = [x for x in sys.path if isinstance(x, str) and os.path.isabs(x) and not is_installed_path(x)]
         folders = dict.fromkeys([self.working_dir, *map(os.fsencode, imported)])
-        self.folders = [folder for folder in folders if folder != b"/" and not folder.startswith(_STANDARD)]
-        caches = [os.path.join(os.environ[name], "") for name in _CACHE_VARIABLES if os.environ.get(name)]
-        programs = os.path.join(sys.prefix, "bin", "")
-        prefixes = [os.fsencode(os.path.expanduser(each)) for each in (*_OF_LIBRARIES, *caches, programs)]
-        self._of_libraries = tuple(each for each in prefixes if not (self.working_dir + b"/").startswith(each))
+        self.folders = [folder for folder in folders if folder != b"/" and not (folder + b"/").startswith(_STANDARD)]
+        of_python = [
+            f"{prefix}/{x}" for prefix in (sys.prefix, sys.base_prefix) for x in ("bin/", "lib/", "pyvenv.cfg")
+        ]
+        of_machine = f"{_OF_THE_KERNEL} {_OF_THE_SYSTEM} {_CREDENTIALS} {_OF_COMPILERS}".split()
+        of_ftray = [FTRAY_FOLDER, *(os.environ[name] for name in _KEY_VARIABLES if os.environ.get(name))]
+        spilled = [os.path.realpath(f"{session}/spill") + "/"] if session else []
+        self._session = os.fsencode(session) + b"/" if session else b"\0"
+        self.ignored = self._prefixes(
+            [*of_machine, *of_python, STANDARD_FOLDER, *of_ftray, *spilled], _COMPILER_VARIABLES
+        )
+        """The prefixes of the paths that count for no task."""
+        self.downloads = self._prefixes(_OF_DOWNLOADS.split(), _DOWNLOAD_VARIABLES)
+        """The prefixes of the paths that count only by the content that was read there."""
+        self.incidental = {os.fsencode(os.environ.get(name, "")) for name in ("PWD", "OLDPWD")}
+        """Folders that every shell tests for."""
 
-    def is_ignored(self, path: bytes, by_library: bool) -> bool:
-        """Whether an absolute path is no input of any task."""
-        if (path + b"/").startswith(_OF_THE_MACHINE) or _OF_PYTHON.search(path):
-            return True
-        if by_library and (path + b"/").startswith(self._of_libraries):
-            return True
-        return is_bookkeeping(path.rpartition(b"/")[2])
+    def _prefixes(self, spelled: Iterable[str], variables: Iterable[str]) -> tuple[bytes, ...]:
+        named = [os.path.join(os.environ[name], "") for name in variables if os.environ.get(name)]
+        prefixes = [os.fsencode(os.path.expanduser(each)) for each in (*spelled, *named)]
+        return tuple(each for each in prefixes if not (self.working_dir + b"/").startswith(each))
 
-    def name_of(self, path: bytes, was_relative: bool = False) -> tuple[bytes, bytes]:
-        """The `name` and `root` of a `File`, from its absolute path and from how the task has spelled it."""
-        follows_working_dir = was_relative and os.getcwdb() == self.working_dir
+    def is_ignored(self, path: bytes) -> bool:
+        if path.startswith(self._session) and not _OF_JOBS.search(path):
+            return True
+        return is_ignored(path, self.ignored) or is_bookkeeping(path.rpartition(b"/")[2])
+
+    def name_of(self, path: bytes, directory: bytes) -> tuple[bytes, bytes]:
+        """The `name` and `root` of a `File`. `directory` is the current one, if the task has spelled a relative
+        path."""
+        follows_working_dir = directory == self.working_dir
         for folder in self.folders[:1] if follows_working_dir else self.folders:
             if (path + b"/").startswith(folder + b"/"):
                 is_plain = follows_working_dir and folder == self.working_dir
@@ -78,13 +89,15 @@ class Roots:
         """The paths that a task may use now in place of a recorded file.
 
         If the job has moved, nothing tells a fixed path into its old folder from one that follows `__file__`. So both
-        count.
+        count, unless the old folder was a node's copy of the job's files. A result may still name an output there.
         """
         recorded = self.path_of(file.name, file.root)
         if not file.root or file.root in self.folders:
             return [recorded]
-        moved = filter(os.path.exists, (self.path_of(file.name, folder) for folder in self.folders))
-        return [recorded, *islice(moved, 1)]
+        moved = [path for folder in self.folders if os.path.exists(path := self.path_of(file.name, folder))][:1]
+        if not _OF_JOBS.search(file.root):
+            return [recorded, *moved]
+        return [recorded] * (file.kind in OUTPUTS) + (moved or [self.path_of(file.name)])
 
 
 def is_bookkeeping(entry: bytes) -> bool:
@@ -92,60 +105,3 @@ def is_bookkeeping(entry: bytes) -> bool:
     if entry.startswith(b"ftray-"):
         return formats.is_own_name(os.fsdecode(entry))
     return entry == b"__pycache__"
-
-
-def paths_in(values: Iterable[Any]) -> list[str]:
-    """The strings and paths in values, containers and plain objects that may name files. Runs none of their code."""
-    found: list[str] = []
-    ahead = list(values)
-    for value in ahead:
-        kind = type(value)
-        inner: Iterable[Any] = ()
-        if kind is int or kind is float or value is None:
-            continue
-        if issubclass(kind, str):
-            if 0 < len(value) < PATH_CHARACTERS_MAX and (len(found) < WORDS_MAX or "." in value or "/" in value):
-                found.append(value.removeprefix("file://"))
-        elif issubclass(kind, PurePath):
-            found.append(PurePath.__str__(value))
-        elif issubclass(kind, dict):
-            inner = dict.values(value)
-        elif kind is list or kind is set or kind is frozenset:
-            inner = value
-        elif issubclass(kind, tuple):
-            inner = tuple.__iter__(value)
-        else:
-            inner = _fields_of(value, kind)
-        ahead += islice(inner, max(0, VALUES_MAX - len(ahead)))
-    return [text for text in found if "\0" not in text and "\n" not in text]
-
-
-def _fields_of(value: Any, kind: type) -> list[Any]:
-    """The attributes of a namespace, a dataclass or an instance of another class of the user."""
-    module = str(kind.__module__)
-    if kind is not SimpleNamespace and module != "argparse" and not is_users_module(module):
-        return []
-    with suppress(AttributeError):
-        return list(object.__getattribute__(value, "__dict__").values())
-    fields = []
-    for name in vars(kind).get("__slots__", ()):
-        with suppress(AttributeError):
-            fields.append(object.__getattribute__(value, name))
-    return fields
-
-
-def paths_in_command(command: Any, folder: Any) -> list[str]:
-    """The words of a command that may name files. The command is a line for a shell, or a list of arguments."""
-    given = command if isinstance(command, list | tuple) else [command]
-    words = [os.fsdecode(each) for each in given[:VALUES_MAX]]
-    if not words:
-        return []
-    for line in [word for word in words if " " in word and len(word) < 16 * PATH_CHARACTERS_MAX]:
-        lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
-        lexer.whitespace_split = True
-        with suppress(ValueError):
-            words += list(lexer)
-    modules = [name.replace(".", "/") + ".py" for flag, name in pairwise(words) if flag == "-m"]
-    values = [word.partition("=")[2] for word in words]
-    found = paths_in([shutil.which(words[0]), *words, *modules, *values])
-    return [os.path.join(os.fsdecode(folder or ""), word) for word in found]

@@ -1,4 +1,5 @@
-"""Collects the footprint of a running task, and sends it to the task's owner, with its results or before them.
+"""Collects the footprint of a running task or actor call, and sends it to the task's owner, with its results or before
+them.
 
 Role: shell, in the task's worker; methods are not called under the lock unless noted. A task is *traced* if it is
 checkpointed, or if a traced task has submitted it. A traced task numbers its children from `TRACED_FROM`, so a worker
@@ -13,25 +14,29 @@ Rejected: a request for each footprint (short tasks would wait for their owner, 
 from __future__ import annotations
 
 import itertools
+import os
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
-from functools import partial
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from types import FunctionType
+from typing import Any
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from ftray.base import system
 from ftray.base.ids import PREFIX_BYTES
 from ftray.features.checkpoints.footprints import records
-from ftray.features.checkpoints.footprints.cached_files import Cache, CachedFiles
-from ftray.features.checkpoints.footprints.file_events import FileEvents, Origin, watch_attached_databases
-from ftray.features.checkpoints.footprints.paths import Roots, paths_in
-from ftray.features.checkpoints.footprints.records import EMPTY, Actor, File, Footprint, Kind, Union
-from ftray.features.checkpoints.footprints.task_files import Access, TaskFiles
+from ftray.features.checkpoints.footprints.cached_files import CachedFiles
+from ftray.features.checkpoints.footprints.file_events import FileEvents
+from ftray.features.checkpoints.footprints.paths import Roots
+from ftray.features.checkpoints.footprints.records import EMPTY, USED_NETWORK, Actor, File, Footprint, Union
+from ftray.features.checkpoints.footprints.task_files import TaskFiles
+from ftray.features.checkpoints.reach import Reached
 from ftray.features.checkpoints.requests import Address, Requests
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.context import TaskContext, current_task
+from ftray.owner.shell.runtime.current_directory import current_directory
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import Waiter
 from ftray.owner.tasks.records import TaskRecord
@@ -44,6 +49,7 @@ SHORT_WRITES_TIMEOUT_S = 0.1
 """The timeout while the last wait in this worker was in vain."""
 UNCONFIRMED = "a call that may write to a durable actor had not ended when its task returned"
 _NOT_YET = "a call that may write to a durable actor had not ended when the progress was saved"
+_TURNED_OFF = "watch_checkpoint_files was 0"
 UNFINISHED = "left subtasks unfinished, and these were not repeated"
 
 
@@ -51,22 +57,25 @@ def has_traced_parent(context: TaskContext) -> bool:
     return int.from_bytes(context.task_id[PREFIX_BYTES:], "little") >= TRACED_FROM
 
 
-class Code(Protocol):
-    """What the evidence about a task's code says."""
-
-    def reaches(self, cache: Cache) -> bool: ...
-    def may_read_unseen(self) -> bool: ...
-
-
 class Trace:
-    """What one attempt of a traced task has done. `name` identifies its function."""
+    """What one attempt of a task has done. `name` identifies its function. One that is not traced sends nothing, but it
+    may fill a cache."""
 
-    def __init__(self, context: TaskContext, name: str, site: bytes, code: Code) -> None:
+    def __init__(
+        self,
+        context: TaskContext,
+        name: str,
+        site: bytes,
+        is_traced: bool,
+        arguments: Sequence[Any],
+        reached: Callable[[], Reached | None],
+    ) -> None:
         self.context = context
         self.name = name
         self.site = site
-        self.code = code
-        self.started_s = system.wall_time()
+        self.is_traced = is_traced
+        self.arguments = arguments
+        self.reached = reached
         self.files: TaskFiles | None = None
         self.inherited: set[File] = set()
         """The cached files that have been sent."""
@@ -75,7 +84,6 @@ class Trace:
         self.actor_ids: set[bytes] = set()
         self.calls: deque[tuple[TaskRecord, Callable[[], bool]]] = deque()
         """The subtasks and writes that may be unfinished, each with a test of whether it may write."""
-        self.has_sent = False
         self.with_reply: dict[bytes, tuple[bytes, bytes]] | None = None
         """Where the last footprint is left, if all results travel in one reply that can carry it."""
         self.has_failed = False
@@ -93,9 +101,6 @@ class Trace:
         while self.calls and self.calls[0][0].state is ENDED:
             self.calls.popleft()
         self.calls.append((task, may_write))
-
-    def depends_on(self, cache: Cache) -> bool:
-        return not cache.has_arguments if cache.function == self.name else self.code.reaches(cache)
 
     def is_private(self, actor: Actor) -> bool:
         """Whether the task has created the actor for its own use, so that nobody else can miss its calls."""
@@ -116,66 +121,84 @@ class Tracer:
         self._runtime = runtime
         self._objects = objects
         self._requests = requests
-        self._events: FileEvents | None = None
-        self._cached: CachedFiles | None = None
+        self.events: FileEvents | None = None
+        self._cached = CachedFiles()
         self._timeout_s = WRITES_TIMEOUT_S
-        self.roots: Roots | None = None
+        self._unchecked = "" if runtime.config.watch_checkpoint_files else _TURNED_OFF
+        self._running: dict[Trace, None] = {}
+        self._is_actor = False
         self.traces: dict[TaskContext, Trace] = {}
-        self.function: Any = None
-        """The function of the running task, also if that is not traced."""
+        """The running ones that are traced."""
+        self.arrived: WeakSet[FunctionType] = WeakSet()
+        """The functions that have been unpickled by value since the last call began."""
         self.actors: dict[bytes, Actor] = {}
         """The actors that traced tasks have called from this process."""
 
-    def watch_files(self) -> None:
-        """Starts to watch, before this process loads its first task. The simulator's processes share their hooks."""
-        if self.roots is None and system.owns_interpreter and self._runtime.config.watch_checkpoint_files:
-            self.roots = roots = Roots(self._runtime.directory.home)
-            self._cached = cached = CachedFiles(roots)
-            self._events = FileEvents(roots, partial(self._is_wanted, cached), partial(self._on_access, cached))
-            if not self._runtime.is_driver:
-                watch_attached_databases()
+    def prepare(self, watches: bool) -> None:
+        """Call it before this process loads user code. The kernel `watches` from now on, or else from the first import
+        of a user's module. The simulator's processes share their interpreter, and are not watched."""
+        runtime = self._runtime
+        if self.events is None and system.owns_interpreter and runtime.config.watch_checkpoint_files:
+            server = 0 if runtime.is_driver else system.getppid()
+            self.events = FileEvents(self.roots(), server, self._cached.on_import)
+        if watches and self.events is not None and not self.events.is_started:
+            self.events.start()
+            self._cached.holders.add_loaded_modules()
+
+    def roots(self) -> Roots:
+        runtime = self._runtime
+        if self.events is not None:
+            return self.events.roots
+        return Roots(runtime.directory.home or current_directory(), runtime.reactor.session_dir)
 
     def close(self) -> None:
-        if self._events is not None:
-            self._events.close()
+        if self.events is not None:
+            self.events.close()
+
+    def unwatched(self) -> AbstractContextManager[None]:
+        """For ftray's own work."""
+        return nullcontext() if self.events is None else self.events.unwatched()
+
+    def keep_files(self, function: str = "") -> None:
+        """Makes the calls of a function, or all calls, depend on the files that were used since the last call."""
+        if self.events is not None and not self._runtime.is_driver:
+            self._cached.keep(self.events.take_between(), function=function)
+
+    def on_constructed(self, instance: object) -> None:
+        """This process hosts an actor, whose first call is about to begin."""
+        with self._cached.lock:
+            if not self._is_actor:
+                self._is_actor = True
+                self.keep_files()
+                self._cached.holders.add_actor(instance)
 
     def current(self) -> Trace | None:
         """The trace to which the calling thread contributes. A thread without a task belongs to the running one."""
         if (context := current_task.get()) is not None:
             return self.traces.get(context)
-        traces = list(self.traces.values())
+        traces = () if self._is_actor else list(self.traces.values())
         return traces[-1] if traces else None
 
     # --- while a task runs --------------------------------------------------------------------------------------------
 
-    def begin(self, trace: Trace, arguments: Iterable[Any]) -> None:
+    def begin(self, trace: Trace) -> None:
         context = trace.context
-        context.counter = itertools.count(TRACED_FROM + context.counter()).__next__
-        if not self._runtime.is_driver:
-            self.traces.clear()  # A generator that was closed before its first item has left its trace.
-        self.traces[context] = trace
-        if self.roots is not None and (paths := paths_in(arguments)):
-            self._files_of(trace).add_arguments(paths)
-
-    def _files_of(self, trace: Trace) -> TaskFiles:
-        if trace.files is None:
-            assert self.roots is not None
-            files = TaskFiles(self.roots, trace.started_s)
-            trace.files = trace.files or files  # Another thread may have been faster.
-        return trace.files
-
-    def _is_wanted(self, cached: CachedFiles, origin: Origin) -> bool:
-        is_in_task = self.function is not None or origin.is_import
-        return bool(self.traces) or (is_in_task and cached.examines(origin))
-
-    def _on_access(self, cached: CachedFiles, access: Access, origin: Origin) -> None:
-        is_argument = False
-        if not origin.is_import and (trace := self.current()) is not None:
-            files = self._files_of(trace)
-            files.add(access)
-            is_argument = access.path in files.arguments and access.kind is Kind.INPUT
-        if cached.examines(origin):
-            cached.add(access, origin, self.function, is_argument)
+        if self._running and not self._runtime.is_driver and not self._is_actor:
+            for left in list(self._running):  # A generator that was closed before its first item has left its trace.
+                self._forget(left)
+        self._running[trace] = None
+        if trace.is_traced:
+            context.counter = itertools.count(TRACED_FROM + context.counter()).__next__
+            self.traces[context] = trace
+        if (events := self.events) is not None:
+            trace.files = events.open()
+            if self._runtime.is_driver:
+                self._cached.holders.add_loaded_modules()
+            if self.arrived and events.is_started:
+                functions = list(self.arrived)
+                self.arrived.difference_update(functions)
+                self._cached.holders.add_functions(functions)
+                events.scripts.update(os.fsencode(os.path.basename(each.__code__.co_filename)) for each in functions)
 
     def on_subtask(self, task_id: bytes, site: bytes, footprint: Footprint) -> None:
         """Adds a footprint to that of the task's parent, if that is traced and still runs. Call it under the lock."""
@@ -185,36 +208,48 @@ class Tracer:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def end(self, name: str, trace: Trace | None, result: Any) -> None:
-        """A task has returned or raised. One that is not traced may still have filled a cache."""
+    def stop_watching(self, trace: Trace) -> None:
+        """The task's own code has ended."""
+        if self.events is not None and trace.files is not None:
+            self.events.finish(trace.files)
+
+    def end(self, trace: Trace) -> None:
+        """A task has returned or raised."""
         try:
-            if self._events is not None:
-                self._events.flush()
-            if self._cached is not None and not self._cached.is_settled:
-                self._cached.settle(name, has_ended=len(self.traces) <= (trace is not None))
-            if trace is not None and (not trace.has_failed or has_traced_parent(trace.context)):
-                self._send(trace, paths_in([result]) if self.roots is not None else [])
+            self.stop_watching(trace)
+            self._settle(trace)
+            if trace.is_traced and (not trace.has_failed or has_traced_parent(trace.context)):
+                self._send(trace, has_ended=True)
         finally:
-            if trace is not None:
-                self.traces.pop(trace.context, None)
-            if self._events is not None and not self.traces:
-                self._events.on_task_ended()
+            self._forget(trace)
+
+    def _forget(self, trace: Trace) -> None:
+        self._running.pop(trace, None)
+        self.traces.pop(trace.context, None)
+        if self.events is not None and trace.files is not None:
+            self.events.forget(trace.files)
 
     def flush(self, trace: Trace) -> Footprint:
         """Sends and returns what a task has done since the last call, before it yields or saves its progress."""
-        if self._cached is not None:
-            self._cached.settle(trace.name, has_ended=False)
-        return self._send(trace, None)
+        if self.events is not None:
+            self.events.dispatch()
+        self._settle(trace)
+        return self._send(trace, has_ended=False) if trace.is_traced else EMPTY
 
-    def _send(self, trace: Trace, returned: list[str] | None) -> Footprint:
-        has_caches = self._cached is not None and bool(self._cached.caches)
-        if not (trace.files or trace.unsent or trace.calls or returned or has_caches):
+    def _settle(self, trace: Trace) -> None:
+        if readers := [each for each in list(self._running) if each.files and each.files.has_news]:
+            with self._untimed(), self.unwatched():
+                self._cached.settle(readers)
+
+    def _send(self, trace: Trace, has_ended: bool) -> Footprint:
+        events = self.events
+        is_notable = self._unchecked or (events is not None and (events.refusal or events.sockets))
+        if not (trace.files or trace.unsent or trace.calls or self._cached or is_notable):
             return EMPTY
         with self._untimed():
-            footprint = self._take(trace, returned)
-            writes_matter = has_traced_parent(trace.context) or trace.has_sent or returned is None
-            if footprint != (EMPTY if writes_matter else Footprint(written=footprint.written)):
-                concerns_only_progress = returned is None and footprint.doubt == _NOT_YET
+            footprint = self._take(trace, has_ended)
+            if footprint != EMPTY:
+                concerns_only_progress = not has_ended and footprint.doubt == _NOT_YET
                 self._deliver(trace, replace(footprint, doubt="") if concerns_only_progress else footprint)
         return footprint
 
@@ -222,33 +257,29 @@ class Tracer:
         task_id = trace.context.task_id
         content = records.encode(footprint)
         link = getattr(trace.context, "link", None)
-        trace.has_sent = True
         if trace.with_reply is not None and link is not None:
             trace.with_reply[task_id] = trace.site, content
         else:
             owner = self._runtime if link is None else link.peer
             self._requests.ask(Address(owner.worker_id, owner.endpoint), "footprint", task_id, trace.site, content)
 
-    def _take(self, trace: Trace, returned: list[str] | None) -> Footprint:
-        outcome = self._await_writes(trace, has_ended=returned is not None) if trace.calls else EMPTY
+    def _take(self, trace: Trace, has_ended: bool) -> Footprint:
+        outcome = self._await_writes(trace, has_ended) if trace.calls else EMPTY
         with self._runtime.lock:
-            related, trace.unsent = trace.unsent, None
-        union = related or Union()
-        if outcome is not EMPTY:
-            union.add(outcome)
-        if self._cached is not None:
-            files = self._files_of(trace)
-            for cached in self._cached.footprints(trace.depends_on):
-                if not trace.inherited.issuperset(cached.files):
-                    trace.inherited.update(cached.files)
-                    union.add(cached)
-                    files.add_related(cached)
-            if related is not None:
-                files.add_related(related.footprint())
-            union.add(files.take(returned, trace.code.may_read_unseen()))
-        footprint = union.footprint()
+            unsent, trace.unsent = trace.unsent, None
+        related = EMPTY if unsent is None else unsent.footprint()
+        parts = [outcome, related, Footprint(unchecked=self._unchecked)]
+        if (events := self.events) is not None and trace.files is not None:
+            for cached in self._cached.footprints(trace):
+                if not trace.inherited.issuperset(cached.files) or not cached.files:
+                    trace.inherited.update(() if has_ended else cached.files)
+                    parts.insert(0, cached)
+            trace.files.add_related(related)
+            parts.append(trace.files.take(has_ended))
+            parts.append(Footprint(caveats=(USED_NETWORK,) * events.has_connections(), unchecked=events.refusal))
+        footprint = records.joined([part for part in parts if part != EMPTY])
         if footprint.actors:
-            footprint.actors = tuple(actor for actor in footprint.actors if not trace.is_private(actor))
+            return replace(footprint, actors=tuple(actor for actor in footprint.actors if not trace.is_private(actor)))
         return footprint
 
     def _await_writes(self, trace: Trace, has_ended: bool) -> Footprint:

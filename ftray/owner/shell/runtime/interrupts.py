@@ -63,7 +63,7 @@ RUNTIME_MODULES = (
     "ftray.owner.", "ftray.worker.", "ftray.gcs.", "ftray.base.wire.", "ftray.base.serialization.",
     "ftray.features.durable.", "ftray.features.succession.", "ftray.raylet.memory.", "ftray.util.arrivals",
     "ftray.util.call_engine", "ftray.util.multiprocessing.engine", "ftray.util.multiprocessing.waiting",
-    "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators", "ftray.operations.client.program.",
+    "ftray.api.task_function", "ftray.api.actor_handles", "ftray.api.generators", "ftray.operations.client.program.",
 )  # fmt: skip
 """Prefixes of the modules in which the main thread may be in the middle of a table update, or hold a count for a
 reference that it has yet to build."""

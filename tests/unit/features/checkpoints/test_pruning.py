@@ -227,7 +227,7 @@ def test_a_job_at_a_url_is_recorded_before_it_reads_a_log(tmp_path):
     fill(location, [[(0, "a", b"old"), (2, "b", b"new")]])
     with closing(CheckpointStore(open_storage(location))) as store:
         service = SimpleNamespace(store=store, request=lambda operation, arguments, reply: store.lookup(*arguments))
-        bookkeeper = Bookkeeper(None, service, records_run=True)
+        bookkeeper = Bookkeeper(None, service, records_run=True, aftermaths=None, terms=None)
         with ExitStack() as stack:
             stack.callback(bookkeeper.recorder.close, is_finished=True)
             bookkeeper.request("profile", ("f",), None)

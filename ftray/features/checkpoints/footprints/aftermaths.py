@@ -1,0 +1,180 @@
+"""Follows the files of the calls that a job uses, and reads and writes the aftermaths of their functions.
+
+Role: shell, in the driver. `on_used` runs under the runtime's lock. The other methods read files, and do not. The
+driver may not see the files of other nodes. Such an input counts as cleaned up, and such an updated file only has to
+exist.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from ftray.features.checkpoints.footprints import contents
+from ftray.features.checkpoints.footprints.aftermath import AFTERMATH_KEY, Aftermath, Shared, mark_of
+from ftray.features.checkpoints.footprints.contents import SOME_FILE, state_of
+from ftray.features.checkpoints.footprints.paths import Roots
+from ftray.features.checkpoints.footprints.records import INPUTS, OUTPUTS, File, Footprint, Kind, Status
+from ftray.features.checkpoints.formats import Record
+from ftray.features.checkpoints.store import CheckpointStore
+
+FOLLOWED_MAX = 1_000_000
+"""The most inputs, and the most outputs, that are followed for one function."""
+REWRITES_MAX = 64
+"""Beyond this many updated files, a running job rewrites an aftermath only when their number has doubled."""
+
+
+class _Account:
+    def __init__(self, earlier: Aftermath) -> None:
+        self.earlier = earlier
+        self.is_compared = False
+        self.stored = earlier
+        self.marked_count = -1
+        """How many updated files the running job has stored, or -1 before its first result."""
+        self.inputs: dict[bytes, File] = {}
+        self.writers: dict[bytes, list[bytes]] = {}
+        """The keys of the calls that have written each name."""
+        self.updated: set[bytes] = set()
+        """The names among them that some call has updated in place."""
+
+
+class Aftermaths:
+    """`roots` gives the driver's own folders, and says whether its tasks have copies of them instead."""
+
+    def __init__(self, store: CheckpointStore, roots: Callable[[], tuple[Roots, bool]]) -> None:
+        self._store = store
+        self._roots = roots
+        self._accounts: dict[str, _Account] = {}
+        self._updated: dict[bytes, File] = {}
+        self._rewritten: set[bytes] = set()
+        """The names that calls of this job have written from their beginning."""
+        self._held: set[File] = set()
+        """The shared files that were as recorded, before this job began to update them."""
+
+    def _account(self, function: str) -> _Account:
+        return self._accounts.get(function) or self._accounts.setdefault(function, _Account(Aftermath()))
+
+    def read(self, function: str) -> Aftermath:
+        if function not in self._accounts:
+            record = self._store.lookup(function, AFTERMATH_KEY)
+            try:
+                content = record.values[0] if record is not None and record.values else b""
+                earlier = msgspec.msgpack.decode(content if isinstance(content, bytes) else b"", type=Aftermath)
+            except (msgspec.DecodeError, UnicodeError):
+                earlier = Aftermath()
+            self._accounts.setdefault(function, _Account(earlier))
+        return self._accounts[function].earlier
+
+    def compare(self, function: str) -> Aftermath:
+        """Drops the shared files that have changed. Call it before any call of the function runs or is reused."""
+        account = self._account(function)
+        if not account.is_compared:
+            shared = {name: each for name, each in account.earlier.shared.items() if self._holds(each.file)}
+            account.earlier = msgspec.structs.replace(account.earlier, shared=shared)
+            account.is_compared = True
+        return account.earlier
+
+    def _holds(self, file: File) -> bool:
+        roots, _ = self._roots()
+        if file.name in self._rewritten:
+            return False
+        if file in self._held:
+            return True
+        if file.kind is not Kind.TESTED:
+            holds = contents.status_of(file, roots) is Status.SAME
+        else:
+            state = state_of(roots.path_of(file.name, file.root))
+            holds = state is not None and state.changed_ns / 1e9 < _program_start_s()
+        if holds:
+            self._held.add(file)
+        return holds
+
+    def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool) -> list[tuple[str, Record]]:
+        """Takes note of a call that has run or is reused. Returns the aftermaths to store before its result."""
+        account = self._account(function)
+        concerned = {function: account}
+        for file in footprint.files:
+            kind = file.kind
+            if kind in INPUTS or kind is Kind.LISTING:
+                if len(account.inputs) < FOLLOWED_MAX:
+                    account.inputs[file.name] = file
+            elif kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
+                account.writers.setdefault(file.name, []).append(key)
+                if kind is Kind.OUTPUT and has_run:
+                    self._rewritten.add(file.name)
+                elif kind is Kind.UPDATED and file.name not in self._updated:
+                    self._updated[file.name] = file
+                    concerned |= {name: each for name, each in self._accounts.items() if file.name in each.writers}
+                for each in concerned.values() if file.name in self._updated else ():
+                    each.updated.update([file.name] * (file.name in each.writers))
+        if not has_run:
+            return []
+        return [(name, self._marked(each, footprint.job)) for name, each in concerned.items() if _is_outdated(each)]
+
+    def _marked(self, account: _Account, job: bytes) -> Record:
+        """What holds if this job is interrupted."""
+        account.marked_count = len(account.updated)
+        shared = dict(account.earlier.shared)
+        for name in account.updated | shared.keys():
+            earlier = shared.get(name) or Shared(self._updated[name])
+            file = File(Kind.TESTED, name, earlier.file.root, 0, SOME_FILE)
+            shared[name] = Shared(file, earlier.keys | set(account.writers.get(name, ())), earlier.jobs | {job})
+        return _record_of(account, Aftermath(True, account.earlier.cleaned, shared))
+
+    def close(self, is_finished: bool) -> Iterator[tuple[str, Record]]:
+        """The aftermaths to store when the job ends."""
+        roots, is_uploaded = self._roots()
+        budget = contents.Budget()
+        left = {name: _as_left(file, roots, budget) for name, file in list(self._updated.items())}
+        for function, account in list(self._accounts.items()):
+            if not account.inputs and not account.writers:
+                continue
+            earlier = account.earlier
+            inputs = list(account.inputs.values())
+            cleaned = earlier.cleaned and earlier.cleaned.difference(map(mark_of, inputs))
+            gone = [file for file in inputs if _is_gone(file, roots, is_finished)]
+            has_run = account.marked_count >= 0
+            shared = dict(earlier.shared)
+            for name in account.updated:
+                kept = shared[name] if name in shared and not has_run else Shared(left[name])
+                shared[name] = Shared(left[name], kept.keys.union(account.writers[name]), kept.jobs)
+                if is_uploaded and not name.startswith(b"/"):
+                    del shared[name]
+            cleaned = cleaned.union(map(mark_of, gone)) if len(cleaned) < FOLLOWED_MAX else set(map(mark_of, gone))
+            aftermath = Aftermath(earlier.is_interrupted and not is_finished, cleaned, shared)
+            if aftermath != account.stored:
+                yield function, _record_of(account, aftermath)
+
+
+def _program_start_s() -> float:
+    """The Unix time of this process's start. That of psutil can be a second early."""
+    with open("/proc/self/stat", "rb") as file:
+        ticks = int(file.read().rpartition(b")")[2].split()[19]) + 1
+    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _is_outdated(account: _Account) -> bool:
+    count = len(account.updated)
+    return count > account.marked_count and (count <= REWRITES_MAX or count >= 2 * account.marked_count)
+
+
+def _record_of(account: _Account, aftermath: Aftermath) -> Record:
+    account.stored = aftermath
+    return Record([msgspec.msgpack.encode(aftermath)])
+
+
+def _is_gone(file: File, roots: Roots, is_finished: bool) -> bool:
+    """A finished job has consumed what it has removed from a listed folder, so the next job must list it again."""
+    if file.kind is not Kind.LISTING:
+        return not os.access(roots.path_of(file.name, file.root), os.F_OK)
+    return not is_finished and contents.status_of(file, roots) is Status.MISSING
+
+
+def _as_left(file: File, roots: Roots, budget: contents.Budget) -> File:
+    path = roots.path_of(file.name, file.root)
+    if (state := state_of(path)) is None or not state.is_file:
+        return File(Kind.ABSENT, file.name, file.root, 0, b"")
+    return File(Kind.UPDATED, file.name, file.root, state.proof, budget.digest(path, state))
