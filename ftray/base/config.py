@@ -253,7 +253,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     warn_of_package_versions: int = 1
     """0: a driver is not warned when a worker has another version of a package that its function uses."""
     watch_checkpoint_files: int = 1
-    """0: the files that checkpointed tasks use are neither recorded nor checked, so an edit reruns nothing."""
+    """0: the files that checkpointed calls use are neither watched nor checked, so an edit reruns nothing."""
     record_checkpoint_runs: int = 1
     """0: a job writes no `.run` file, so `ftray checkpoints prune` knows neither its code nor that it is running."""
     held_state_memory_bytes: int = 0
