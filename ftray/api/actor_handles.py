@@ -13,7 +13,7 @@ import msgspec
 
 from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.calls.arguments import NOTHING, pack
-from ftray.api.calls.options import IDEMPOTENCY_KEY_CHARS_MAX, METHOD_OPTIONS, check_options
+from ftray.api.calls.options import IDEMPOTENCY_KEY_CHARS_MAX, METHOD_OPTIONS, check_checkpoint, check_options
 from ftray.api.calls.repeated_calls import warn_if_repeated
 from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
@@ -209,6 +209,8 @@ class ActorMethod(Method[P, R]):
         if is_common_key and len(options) == 1 and facts.durable:  # Every keyed call pays for this method.
             return ActorMethod(handle, self._method, key)
         check_options(options, METHOD_OPTIONS, f"the method {self._method.name}")
+        if self._method.facts.checkpoint:
+            check_checkpoint({**options, "checkpoint": True}, None, f"the method {self._method.name}")
         if key and not facts.durable:
             raise UsageValueError(
                 f"idempotency_key is an option of calls of durable actors, and {facts.class_name} is not durable: it "

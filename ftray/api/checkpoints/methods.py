@@ -7,7 +7,8 @@ carry. Equal actors have equal keys, so they share their results. The constructo
 footprint. Unless the directory is new, the actor loads its class only when a call has to run.
 
 Rule: the arguments of another method may change what a checkpointed one returns. So a caller's earlier calls with
-arguments are a part of the key, unless their methods are `read_only`.
+arguments are a part of the key, unless their methods are `read_only`. The actor follows that hash too, and a result is
+not reused if its caller had another.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from ftray.features.checkpoints.calls import Call, Function, History, Key
 from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError, class_name, combine
 from ftray.features.checkpoints.formats import KEY_BYTES
 from ftray.features.checkpoints.identities import HashRemotely, Identity
-from ftray.features.checkpoints.keys import placeholders
+from ftray.features.checkpoints.keys import NO_SCOPE, placeholders
 from ftray.features.checkpoints.reporter import Source
 from ftray.features.checkpoints.requests import Job
 from ftray.features.checkpoints.session import checkpoints_of
@@ -213,10 +214,13 @@ def prepare_call(
         state = checkpoints.actor_states.get(actor_id, b"")
         if method in actor.methods:
             if call := _call_of(core, key, method, state, context, args, kwargs):
-                kwargs[TICKET] = call.ticket, facts.num_returns
+                call.arguments = combine(call.arguments, ascii((state, facts.num_returns)).encode())
+                kwargs[TICKET] = call.ticket, facts.num_returns, state, state
                 return partial(_submit, core, call)
         elif (args or kwargs) and not facts.read_only and isinstance(state, bytes):
-            checkpoints.actor_states[actor_id] = _after_call(state, method, args, kwargs)
+            after = checkpoints.actor_states[actor_id] = _after_call(state, method, args, kwargs)
+            if core.outbox is None:
+                kwargs[TICKET] = NO_SCOPE, facts.num_returns, state, after if isinstance(after, bytes) else b"unknown"
     core.on_cluster(wake, key, actor_id)
     return None
 
@@ -251,12 +255,10 @@ def _call_of(
             raise UnstableError("it was called by a durable actor")
         if scope is None or isinstance(state, str):
             raise UnstableError(state if isinstance(state, str) else NO_NAME)
-        call = make_call(function, scope, args, kwargs, next(placeholders(system.urandom(16))))
+        return make_call(function, scope, args, kwargs, next(placeholders(system.urandom(16))))
     except UnstableError as error:
         _warn(core, function.name, "arguments", str(error))
         return None
-    call.arguments = combine(call.arguments, state)
-    return call
 
 
 def _function_of(core: Core, key: bytes, method: str) -> Function:

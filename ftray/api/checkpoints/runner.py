@@ -8,6 +8,7 @@ other work.
 from __future__ import annotations
 
 import operator
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, closing
 from functools import cached_property, partial
@@ -24,6 +25,7 @@ from ftray.base.serialization.codec import Serialized, serialize
 from ftray.exceptions import SerializationError
 from ftray.features.checkpoints import class_ids, results
 from ftray.features.checkpoints.fingerprint import Fingerprinter, UnstableError
+from ftray.features.checkpoints.footprints.records import Footprint
 from ftray.features.checkpoints.footprints.traces import Trace, has_traced_parent
 from ftray.features.checkpoints.formats import Large
 from ftray.features.checkpoints.identities import Identity
@@ -47,7 +49,13 @@ SMALL_BYTES = 512
 ACTOR_COUNT = -100
 """In place of the number of results, in a `Runner` that carries an actor's class."""
 TICKET = "ftray ticket"
-"""The keyword under which a call of a checkpointed method has its ticket and its number of results."""
+"""The keyword under which a call of an actor may have a `MethodTicket`."""
+MethodTicket = tuple[int, int, bytes, bytes]
+"""A call's ticket and number of results, and its caller's hashes of the actor's state before and after it."""
+OTHER_STATE = (
+    "its actor has restarted since an earlier call with arguments, or such a call has failed, has run meanwhile, "
+    "or came from another process. Mark methods that change nothing with @ftray.method(read_only=True)"
+)
 _NUMBERS = frozenset((int, float, bool, NoneType))
 """Results of these types can be stored, so they need not be serialized to find that out."""
 
@@ -95,6 +103,8 @@ class Runner:
     reporter: Reporter | None = None
     source: Source | None = None
     """Set in a worker that reports."""
+    state: bytes | None = b""
+    """In an actor: the hash of the calls that may have changed its state; None if no caller has that hash."""
     _notes_before: set[Note]
 
     def __new__(cls, *arguments: Any) -> Self:
@@ -121,8 +131,10 @@ class Runner:
     def _before_function(self, core: Core, is_traced: bool = False, waker: Address | None = None) -> None:
         checkpoints = checkpoints_of(core)
         place = core.worker_state
-        if waker is not None and place is not None:
-            checkpoints.requests.ask(waker, "sleep", place.actor_id)
+        if waker is not None and core.execution is not None:
+            core.execution.state.is_asleep = True
+            checkpoints.requests.ask(waker, "sleep", core.execution.state.actor_id)
+            core.execution.state.is_asleep = False
         if place is None or place.creation is None or not place.creation.durable:
             checkpoints.tracer.prepare(is_traced)
             if checkpoints.tracer.events is not None:
@@ -170,8 +182,8 @@ class Runner:
         declared = 1 if getattr(method, "__ftray_method_options__", {}).get("num_returns") in (None, 1) else -1
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            ticket, count = kwargs.pop(TICKET, (NO_SCOPE, declared))
-            return _Running(self, self._job, qualname, qualname, ticket, count).run(method, args, kwargs)
+            ticket, count, *states = kwargs.pop(TICKET, (NO_SCOPE, declared))
+            return _Running(self, self._job, qualname, qualname, ticket, count, *states).run(method, args, kwargs)
 
         return call
 
@@ -179,7 +191,22 @@ class Runner:
 class _Running:
     """One call. `name` is that of its function in the directory, and `label` in this process."""
 
-    def __init__(self, runner: Runner, job: Job, name: str, label: str, ticket: int, count: int) -> None:
+    def __init__(
+        self,
+        runner: Runner,
+        job: Job,
+        name: str,
+        label: str,
+        ticket: int,
+        count: int,
+        before: bytes = b"",
+        after: bytes = b"",
+    ) -> None:
+        self._before = before
+        self._after = after
+        self._had_state = runner.state == before
+        if after != before:
+            runner.state = None
         self._core = core = get_core()
         self._checkpoints = checkpoints = joined(core, job)
         self._tracer = checkpoints.tracer
@@ -210,16 +237,16 @@ class _Running:
         if kind in _NUMBERS:
             return self._finish(result)
         if kind is GeneratorType and self._ticket <= 0 and (self._count not in (0, 1) or context.actor_id):
-            return self._items(result)
+            return self._outliving(self._items(result))
         if kind is AsyncGeneratorType and context.actor_id:
-            return self._async_items(result)
+            return self._outliving(self._async_items(result))
         return self._awaited(result) if context.actor_id and must_await(result) else self._finish(result)
 
     def _step(self, function: Callable[[], Any]) -> Any:
         """Runs the call's own code. Tasks are nested in local mode, so it restores what ran before."""
         reporter, source = self._runner.reporter, self._runner.source
         events, files = self._tracer.events, self._trace.files
-        outer_scope = True if events is None or files is None else events.enter(files)
+        outer_scope = None if events is None or files is None else events.enter(files)
         outer_source = None
         if reporter is not None:
             outer_source, reporter.running = reporter.running, source
@@ -238,6 +265,11 @@ class _Running:
 
     def _finish(self, result: Any) -> Any:
         stores = self._ticket > 0 and self._count > 0
+        if self._after != self._before:
+            self._runner.state = self._after if self._had_state else None
+        elif stores and not (self._had_state and self._runner.state == self._before):
+            with self._core.runtime.lock:
+                self._trace.add(Footprint(doubt=OTHER_STATE))
         try:
             values = self._storable(result) if stores else result
         except BaseException:
@@ -247,6 +279,11 @@ class _Running:
             self._trace.with_reply = self._core.execution.state.footprints
         self._tracer.end(self._trace)
         return values
+
+    def _outliving(self, items: object) -> object:
+        """A generator that is closed before its first item runs no code."""
+        weakref.finalize(items, self._tracer.forget, self._trace)
+        return items
 
     def _items(self, items: Generator[Any, None, Any]) -> Generator[Any, None, Any]:
         try:

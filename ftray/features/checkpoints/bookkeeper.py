@@ -15,7 +15,7 @@ from ftray.base import system
 from ftray.base.wire.reactor import Reactor
 from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.footprints import records as footprints
-from ftray.features.checkpoints.footprints.aftermath import AFTERMATH_KEY, Terms
+from ftray.features.checkpoints.footprints.aftermath import Terms, aftermath_key
 from ftray.features.checkpoints.footprints.aftermaths import Aftermaths
 from ftray.features.checkpoints.footprints.records import Footprint
 from ftray.features.checkpoints.formats import Record
@@ -123,7 +123,7 @@ class Bookkeeper:
     def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool) -> None:
         """A call with files has run, or is reused."""
         for name, record in self._aftermaths.on_used(function, key, footprint, has_run):
-            self._commit_all(name, [(AFTERMATH_KEY, record)], lambda result: None)
+            self._commit_all(name, [(aftermath_key(name), record)], lambda result: None)
 
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
         if record.footprint and (footprint := footprints.decode(record.footprint)).files:
@@ -135,7 +135,7 @@ class Bookkeeper:
         """Call it without the lock, when the job ends."""
         for function, record in self._aftermaths.close(is_finished) if system.owns_interpreter else ():
             with self._reactor.lock:
-                self._commit_all(function, [(AFTERMATH_KEY, record)], lambda result: None)
+                self._commit_all(function, [(aftermath_key(function), record)], lambda result: None)
 
     def _commit_basis(self, function: str, source: bytes, reply: Reply) -> None:
         """Answers with the basis of what the source has done so far, once its records are durable."""

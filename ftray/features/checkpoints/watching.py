@@ -299,10 +299,10 @@ class Watcher:
 
     def _on_scan(self, names: list[Any], caller: FrameType | None) -> None:
         if names and type(names[0]) is str:
+            if (is_user := self._is_users(caller)) is not None:
+                self._note((SCAN, "all" * is_user), caller)  # An actor's report may scan too, so this comes first.
             if caller is not None and _module_of(caller) in _PASSES_ON:  # `items()` or `copy()` reads each in turn
                 self._scanning = set(names)
-            if (is_user := self._is_users(caller)) is not None:
-                self._note((SCAN, "all" * is_user), caller)
 
     def _is_users(self, frame: FrameType | None) -> bool | None:
         """Whether the user's code asks, or a library. None for ftray."""

@@ -181,7 +181,7 @@ class Executor:
             if not state.exit_reason:
                 state.retire(message.reason)
             receiver.wake()
-        elif message.now:
+        elif message.now or state.is_asleep:
             if not self._owned.reported and self._owned.is_borrowed():
                 self._owned.report()  # the node must allow time for the ownership transfer
             state.exit_reason = state.exit_reason or message.reason

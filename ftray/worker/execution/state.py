@@ -102,6 +102,8 @@ class WorkerState:
         """A durable actor has found no saved state, and has not saved one yet."""
         self.forked = False
         """This is a child that user code has forked. It must not reply."""
+        self.is_asleep = False
+        """An actor waits for a call that needs it, before it loads its class. It has nothing to lose by an exit."""
         self.footprints: dict[bytes, tuple[bytes, bytes]] = {}
         """The `TaskReturns.footprint` of a task that has returned, until its reply is queued."""
         self.last_task = False

@@ -21,8 +21,6 @@ from xxhash import xxh3_64_intdigest
 from ftray.features.checkpoints.footprints.records import INPUTS, OUTPUTS, File, Footprint, Kind, Status
 from ftray.features.checkpoints.ledger import auxiliary_key
 
-AFTERMATH_KEY = auxiliary_key(b"aftermath")
-
 
 class Shared(msgspec.Struct, array_like=True):
     """A file that calls have updated in place."""
@@ -81,6 +79,10 @@ class Terms(msgspec.Struct, array_like=True):
 def _is_journal(file: File, footprint: Footprint) -> bool:
     """A database names its journals after its own file, and removes them when it is closed."""
     return any(file.name.startswith((each.name + b"-", each.name + b".")) for each in footprint.files)
+
+
+def aftermath_key(function: str) -> bytes:
+    return auxiliary_key(b"aftermath of " + function.encode())
 
 
 def mark_of(file: File) -> int:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from ftray.features.checkpoints.footprints import contents
-from ftray.features.checkpoints.footprints.aftermath import AFTERMATH_KEY, Aftermath, Shared, mark_of
+from ftray.features.checkpoints.footprints.aftermath import Aftermath, Shared, aftermath_key, mark_of
 from ftray.features.checkpoints.footprints.contents import SOME_FILE, state_of
 from ftray.features.checkpoints.footprints.paths import Roots
 from ftray.features.checkpoints.footprints.records import INPUTS, OUTPUTS, File, Footprint, Kind, Status
@@ -59,7 +59,7 @@ class Aftermaths:
 
     def read(self, function: str) -> Aftermath:
         if function not in self._accounts:
-            record = self._store.lookup(function, AFTERMATH_KEY)
+            record = self._store.lookup(function, aftermath_key(function))
             try:
                 content = record.values[0] if record is not None and record.values else b""
                 earlier = msgspec.msgpack.decode(content if isinstance(content, bytes) else b"", type=Aftermath)

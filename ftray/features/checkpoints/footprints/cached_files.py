@@ -16,14 +16,13 @@ Rejected: charging all files of a worker to all its later calls (an edit of one 
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import PurePath
 from typing import Any, NamedTuple, Protocol
 
 from ftray.base import system
-from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders
+from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders, How
 from ftray.features.checkpoints.footprints.records import File, Footprint, Union
 from ftray.features.checkpoints.footprints.task_files import TaskFiles
 from ftray.features.checkpoints.reach import Reached
@@ -48,7 +47,9 @@ class _Key(NamedTuple):
     holder: str = ""
     module: str = ""
     function: str = ""
-    is_number: bool = False
+    is_passing: bool = False
+    """The holder is a number, or has been replaced before. So it is a counter or the last call's scratch value, or has
+    been read anew, and only the files of its latest change count."""
 
 
 class _Cache:
@@ -56,14 +57,15 @@ class _Cache:
         self.common = Union()
         self.footprint = Footprint()
         self.named: dict[bytes, dict[File, None]] = {}
-        """The files that were named in the arguments of their calls, by the last part of their paths."""
+        """The files that were named in the arguments of their calls, by the part of their paths that was named."""
 
     def add(self, footprint: Footprint, named: Set[bytes] = frozenset()) -> None:
         if self.footprint.unchecked:
             return
         common = []
         for file in footprint.files:
-            if (name := os.path.basename(file.name)) in named:
+            *folders, last = file.name.split(b"/")
+            if name := next(filter(named.__contains__, (last, *(x + b"/" for x in reversed(folders)))), None):
                 self.named.setdefault(name, {})[file] = None
             else:
                 common.append(file)
@@ -103,13 +105,17 @@ class CachedFiles:
         with self.lock:
             reached = [each.reached() for each in {each.name: each for each in readers}.values()]
             changes = self.holders.changes([each and each.names for each in reached])
-            for key in [key for key in self._caches if key.is_number and (key.holder, True) in changes]:
-                del self._caches[key]  # A number that changes again is a counter, or has been read anew.
-            for reader in readers if changes else ():
+            if not changes:
+                return
+            filled = {key.holder for key in self._caches}
+            passing = {name for name, how in changes if how is How.NUMBERS or (how is How.REPLACED and name in filled)}
+            for key in [key for key in self._caches if key.is_passing and key.holder in passing]:
+                del self._caches[key]
+            for reader in readers:
                 assert reader.files is not None
                 footprint, named = reader.files.inherited(), _names_in(reader.arguments)
-                for holder, is_number in changes:
-                    self._cache(_Key(holder, "", reader.name, is_number)).add(footprint, named)
+                for holder, _ in changes:
+                    self._cache(_Key(holder, "", reader.name, holder in passing)).add(footprint, named)
 
     def footprints(self, call: Call) -> Iterator[Footprint]:
         """The cached files on which a call depends."""
@@ -118,7 +124,10 @@ class CachedFiles:
             if key.function == call.name:
                 names: Iterable[bytes] = _names_in(call.arguments) & cache.named.keys() if cache.named else ()
             elif (
-                key == _Key() or key.holder == OF_ACTOR or key.holder in reached.names or key.module in reached.modules
+                key == _Key()
+                or key.holder.startswith(OF_ACTOR)
+                or key.holder in reached.names
+                or key.module in reached.modules
             ):
                 names = list(cache.named)
             else:
@@ -129,10 +138,15 @@ class CachedFiles:
 
 
 def _names_in(arguments: Sequence[Any]) -> set[bytes]:
-    """The last parts of the strings and paths among the arguments, and in their lists and dicts."""
+    """The last parts of the strings and paths among the arguments, and in their lists and dicts. What looks like a path
+    may also name a folder, which ends with a slash."""
     values = list(arguments)
     for argument in arguments:
         if type(argument) in (list, tuple, dict):
             values += argument.values() if type(argument) is dict else argument
-    texts = [str(value) for value in values if type(value) is str or issubclass(type(value), PurePath)]
-    return {text[-255:].rpartition("/")[2].encode(errors="replace") for text in texts}
+    names: set[bytes] = set()
+    for value in values:
+        if type(value) is str or issubclass(type(value), PurePath):
+            _, slash, last = str(value)[-1024:].rstrip("/").encode(errors="replace").rpartition(b"/")
+            names.update((last, last + b"/") if slash or type(value) is not str else (last,))
+    return names

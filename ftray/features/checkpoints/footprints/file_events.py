@@ -35,8 +35,9 @@ _SKIPPED = {"os.listdir": _CODE_FINDERS, "os.scandir": _CODE_FINDERS, "socket.co
 _watch: KernelWatch | None = None
 """This outlives a session in local mode."""
 
-Scope = TaskFiles | bool
-"""Who gets a thread's events: that collector, all open ones if it is True, and nobody if it is False."""
+Scope = TaskFiles | bool | None
+"""Who gets a thread's events: that collector; nobody if it is False; and otherwise all open ones. With True the next
+call gets them too, since the thread runs calls."""
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -76,16 +77,16 @@ class FileEvents:
     def start(self) -> None:
         """Has the kernel watch this process from now on."""
         global _watch
+        from ftray.features.checkpoints.footprints import kernel_watch  # Another thread's import may need the lock.
+
         with self._lock:
-            if self.is_started or self._pid != os.getpid():
+            if self.is_started:
                 return
             self.is_started = True
             if _watch is None or _watch.pid != self._pid:
                 _watch = None
-                from ftray.features.checkpoints.footprints.kernel_watch import KernelWatch
-
                 try:
-                    _watch = KernelWatch(self.roots.ignored, self._server)
+                    _watch = kernel_watch.KernelWatch(self.roots.ignored, self._server)
                 except OSError as error:
                     self.refusal = str(error)
                     return
@@ -109,6 +110,7 @@ class FileEvents:
         with self._lock:
             self._scopes.setdefault(get_native_id(), True)
             files = self.take_between()
+            files.used_network = False  # ftray may have fetched a stored argument.
             if not self._server and files:  # In local mode, that was the program's own work.
                 files = self.collector()
             self._open[id(files)] = files
@@ -119,7 +121,6 @@ class FileEvents:
         with self._lock:
             self.dispatch()
             files, self._between = self._between, self.collector()
-        files.used_network = False
         return files
 
     def finish(self, files: TaskFiles) -> None:
@@ -135,11 +136,14 @@ class FileEvents:
 
     def enter(self, scope: Scope) -> Scope:
         """Sets who gets the calling thread's events, and returns who did."""
+        if self._pid != os.getpid():  # The lock may have been held at the fork.
+            return None
         thread = get_native_id()
         with self._lock:
             self.dispatch()
-            before = self._scopes.get(thread, True)
-            self._scopes[thread] = scope
+            before = self._scopes.pop(thread, None)
+            if scope is not None:
+                self._scopes[thread] = scope
         return before
 
     @contextmanager
@@ -190,7 +194,8 @@ class FileEvents:
     def _load(self, spec: ModuleSpec) -> Any:
         """Any task of this worker may leave something in a user's module that a checkpointed one uses later."""
         load = self._originals["_load_unlocked"]
-        if not (self._server or self._open) or not spec.has_location or not is_users_file(str(spec.origin)):
+        is_users = spec.has_location and is_users_file(str(spec.origin))
+        if not is_users or not (self._server or self._open) or self._pid != os.getpid():
             return load(spec)
         self.start()
         files = self.collector()

@@ -6,6 +6,7 @@ finaliser. A change that is made by a call without files is noticed with the nex
 
 from __future__ import annotations
 
+import enum
 import gc
 import sys
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -16,8 +17,8 @@ from weakref import WeakKeyDictionary
 from ftray.base.origins import file_of, is_users_file, is_users_module, namespace_of
 from ftray.base.serialization.reached_code import container_type
 
-OF_ACTOR = "self"
-"""The name of all holders in an actor's instance."""
+OF_ACTOR = "self."
+"""Begins the names of an actor's attributes."""
 OBJECTS_MAX = 300
 ITEMS_MAX = 64
 """A larger container is compared by its length."""
@@ -27,8 +28,15 @@ _WITHOUT_PARTS = frozenset((str, bytes, bool, NoneType, ModuleType, BuiltinFunct
 
 Shape = tuple[list[int], list[float]]
 """The identities and lengths of the first objects that a value refers to, and the numbers among them."""
-Change = tuple[str, bool]
-"""A holder's name, and whether only numbers have changed in it."""
+
+
+class How(enum.Enum):
+    NUMBERS = "only numbers in the holder differ"
+    REPLACED = "the holder has another value"
+    MUTATED = "something inside its value differs"
+
+
+Change = tuple[str, How]
 
 
 class Holders:
@@ -75,7 +83,7 @@ class Holders:
             found |= _update(shapes, _variables_of(function), known)
         if (instance := self._instance) is not None:
             attributes = {**(namespace_of(instance) or {"": instance}), "class": type(instance)}
-            found |= {(OF_ACTOR, is_number) for _, is_number in _update(self._attributes, attributes, known)}
+            found |= {(OF_ACTOR + name, how) for name, how in _update(self._attributes, attributes, known)}
         return found
 
 
@@ -95,13 +103,15 @@ def _shapes(variables: Mapping[str, Any], known: dict[int, Shape]) -> dict[str, 
 def _update(shapes: dict[str, Shape], variables: Mapping[str, Any], known: dict[int, Shape]) -> set[Change]:
     now = _shapes(variables, known)
     changed = [name for name, shape in now.items() if shape != shapes.get(name)]
-    changes = {
-        (name, name in shapes and shapes[name][0] == now[name][0])
-        for name in changed
-        if type(variables[name]) is not ModuleType
-    }
+    changes = {(name, _how(shapes.get(name), now[name])) for name in changed if type(variables[name]) is not ModuleType}
     shapes.update(now)
     return changes
+
+
+def _how(before: Shape | None, now: Shape) -> How:
+    if before is None or before[0][0] != now[0][0]:
+        return How.REPLACED
+    return How.NUMBERS if before[0] == now[0] else How.MUTATED
 
 
 def _shape(holder: Any) -> Shape:

@@ -10,6 +10,7 @@ file.
 
 from __future__ import annotations
 
+import array  # noqa: F401  `send_fds` would import it under the caller's lock.
 import ctypes
 import errno
 import fcntl

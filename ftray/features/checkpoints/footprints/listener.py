@@ -198,6 +198,9 @@ class Recorder:
             return
         path, end, _ = os.pread(memory, 256, arguments[path_at]).partition(b"\0")
         if not end:
+            if not path:  # That memory is gone, so another process has the thread's id now.
+                self.memories.forget()
+                memory, is_own = self.memories.of(thread)
             path = os.pread(memory, PATH_BYTES_MAX, arguments[path_at]).partition(b"\0")[0]
         if path:
             if flags_at >= 0:

@@ -60,7 +60,10 @@ class Roots:
         self.downloads = self._prefixes(_OF_DOWNLOADS.split(), _DOWNLOAD_VARIABLES)
         """The prefixes of the paths that count only by the content that was read there."""
         self.incidental = {os.fsencode(os.environ.get(name, "")) for name in ("PWD", "OLDPWD")}
-        """Folders that every shell tests for."""
+        """Folders that every shell tests for, and those that a library creates for its cache."""
+        for path in (*self.ignored, *self.downloads):
+            while path := path.rpartition(b"/")[0]:
+                self.incidental.add(path)
 
     def _prefixes(self, spelled: Iterable[str], variables: Iterable[str]) -> tuple[bytes, ...]:
         named = [os.path.join(os.environ[name], "") for name in variables if os.environ.get(name)]

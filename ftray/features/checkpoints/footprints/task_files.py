@@ -47,6 +47,7 @@ from ftray.features.checkpoints.footprints.records import (
     Kind,
 )
 
+NAME_BYTES_MAX = 256
 _REPLACING = WRITE | MOVE
 _WRITING = _REPLACING | UPDATE | APPEND
 
@@ -147,7 +148,11 @@ class TaskFiles:
 
     def inherited(self) -> Footprint:
         """The files on which later calls depend, if this one has left their content in the process."""
-        uses = [use for use in list(self.uses.values()) if not use.operations & _REPLACING or use.operations & READ]
+        uses = [
+            use
+            for use in list(self.uses.values())
+            if use.operations & READ or not use.operations & _REPLACING or use.path.startswith(self._roots.downloads)
+        ]
         files, written = self._examine(uses, has_ended=True)
         own = set(written)
         kept = [
@@ -165,6 +170,8 @@ class TaskFiles:
         for use in uses:
             path = use.path
             if self._roots.is_ignored(path) or (use.is_own and not use.operations & _WRITING and self._is_code(path)):
+                continue
+            if path in self._roots.incidental and use.names is None:
                 continue
             if path.startswith(self._roots.downloads):
                 files[path] = list(self._download(use))
@@ -185,8 +192,10 @@ class TaskFiles:
         return self._file(kind, use, self._budget.digest(use.path, state), state.proof)
 
     def _download(self, use: _Use) -> Iterator[File]:
-        if use.operations & READ and (state := state_of(use.path)) is not None and state.is_file:
-            yield self._with_content(Kind.CACHED, use, state)
+        """A small file that the call has written there may name the version that it has fetched."""
+        if use.operations & (READ | _REPLACING) and (state := state_of(use.path)) is not None and state.is_file:
+            if use.operations & READ or 0 < state.size <= NAME_BYTES_MAX:
+                yield self._with_content(Kind.CACHED, use, state)
 
     def _as_found(self, use: _Use) -> Iterator[File]:
         path, before, operations = use.path, use.before, use.operations
@@ -253,7 +262,7 @@ class TaskFiles:
         found = [file for each in files.values() for file in each]
         if not any(file.digest == FOLDER for file in found):
             return found
-        implied = self._roots.incidental.copy()
+        implied: set[bytes] = set()
         present = [path for path, each in files.items() if each and each[-1].kind is not Kind.ABSENT]
         for path in (self._roots.working_dir + b"/", *present):
             while (path := path.rpartition(b"/")[0]) and path not in implied:

@@ -183,9 +183,6 @@ class Tracer:
 
     def begin(self, trace: Trace) -> None:
         context = trace.context
-        if self._running and not self._runtime.is_driver and not self._is_actor:
-            for left in list(self._running):  # A generator that was closed before its first item has left its trace.
-                self._forget(left)
         self._running[trace] = None
         if trace.is_traced:
             context.counter = itertools.count(TRACED_FROM + context.counter()).__next__
@@ -221,9 +218,9 @@ class Tracer:
             if trace.is_traced and (not trace.has_failed or has_traced_parent(trace.context)):
                 self._send(trace, has_ended=True)
         finally:
-            self._forget(trace)
+            self.forget(trace)
 
-    def _forget(self, trace: Trace) -> None:
+    def forget(self, trace: Trace) -> None:
         self._running.pop(trace, None)
         self.traces.pop(trace.context, None)
         if self.events is not None and trace.files is not None:
@@ -246,7 +243,7 @@ class Tracer:
         is_notable = self._unchecked or (events is not None and (events.refusal or events.sockets))
         if not (trace.files or trace.unsent or trace.calls or self._cached or is_notable):
             return EMPTY
-        with self._untimed():
+        with self._untimed(), self.unwatched():
             footprint = self._take(trace, has_ended)
             if footprint != EMPTY:
                 concerns_only_progress = not has_ended and footprint.doubt == _NOT_YET
