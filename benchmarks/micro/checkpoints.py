@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import itertools
+import os
 import tempfile
 import time
 from collections.abc import Iterator
@@ -21,6 +22,8 @@ STEPS = 100
 RESUMED = 100_000
 CALLS = 1_000_000
 WARM_UP_CALLS = 100_000
+FILES = 2_000
+PARQUET_ROWS = 50_000
 
 
 def echo(number: int) -> int:
@@ -28,11 +31,11 @@ def echo(number: int) -> int:
 
 
 @contextmanager
-def _session(system: Any, folder: str | None = None, function: Any = echo) -> Iterator[Any]:
+def _session(system: Any, folder: str | None = None, function: Any = echo, **settings: int) -> Iterator[Any]:
     """Yields the checkpointed function."""
     with (
         tempfile.TemporaryDirectory(prefix="ftray-perf-") as new,
-        system.init(num_cpus=2, checkpoint_dir=folder or new),
+        system.init(num_cpus=2, checkpoint_dir=folder or new, _system_config=settings),
     ):
         yield system.remote(checkpoint=True)(function)
 
@@ -79,6 +82,52 @@ def resume_with_files(system: Any) -> Samples:
             return int(Path(inputs, str(number)).read_text())
 
         yield from resume(system, read)
+
+
+def watched_open(system: Any) -> Samples:
+    """Microseconds that a checkpointed task takes to open and close a file that it has not used before."""
+
+    def open_all(folder: str, round_number: int) -> float:
+        paths = [f"{folder}/{number}" for number in range(FILES)]
+        started = time.perf_counter()
+        for path in paths:
+            os.close(os.open(path, os.O_RDONLY))
+        return (time.perf_counter() - started) / FILES * 1e6
+
+    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder, _session(system, None, open_all) as task:
+        for number in range(FILES):
+            Path(folder, str(number)).touch()
+        for round_number in itertools.count():
+            yield system.get(task.remote(folder, round_number))
+
+
+def parquet_pipeline(system: Any, watches: bool = True) -> Samples:
+    """Seconds from `init` until checkpointed tasks have each read a Parquet file, aggregated it, and written one."""
+    numpy = importlib.import_module("numpy")
+    pandas = importlib.import_module("pandas")
+
+    def aggregate(source: str, target: str) -> int:
+        frame = pandas.read_parquet(source)
+        totals = frame[frame.amount > 0.1].groupby("shop").amount.agg(["sum", "mean"])
+        totals.to_parquet(target)
+        return len(totals)
+
+    random = numpy.random.default_rng(0)
+    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as inputs:
+        for number in range(FILES):
+            columns = {"shop": random.integers(100, size=PARQUET_ROWS), "amount": random.random(PARQUET_ROWS)}
+            pandas.DataFrame(columns).to_parquet(f"{inputs}/{number}.parquet")
+        while True:
+            with tempfile.TemporaryDirectory(prefix="ftray-perf-") as outputs:
+                started = time.perf_counter()
+                with _session(system, None, aggregate, watch_checkpoint_files=int(watches)) as task:
+                    system.get([task.remote(f"{inputs}/{x}.parquet", f"{outputs}/{x}.parquet") for x in range(FILES)])
+                    took_s = time.perf_counter() - started
+            yield took_s
+
+
+def unwatched_parquet_pipeline(system: Any) -> Samples:
+    yield from parquet_pipeline(system, watches=False)
 
 
 def memory(system: Any) -> Samples:

@@ -279,6 +279,17 @@ ROWS: tuple[Row, ...] = (
         limit=10,
         repeats=3,
     ),
+    _of_ours("checkpoint-open", "a watched open", "µs", "checkpoints:watched_open", limit=30),
+    _of_ours(
+        "checkpoint-parquet", "2,000 Parquet files aggregated, watched", "s", "checkpoints:parquet_pipeline", repeats=3
+    ),
+    _of_ours(
+        "checkpoint-parquet-unwatched",
+        "2,000 Parquet files aggregated, with watch_checkpoint_files=0",
+        "s",
+        "checkpoints:unwatched_parquet_pipeline",
+        repeats=3,
+    ),
     _of_ours(
         "checkpoint-memory",
         "driver's growth over a million checkpointed tasks",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from ftray.api.actor import ActorHandle
+from ftray.api.actor_handles import ActorHandle
 from ftray.api.calls.copies import check_nodes, keep_put
 from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core

@@ -317,6 +317,9 @@ class RemoteFunction(Runs[F]):
         return f"<remote function {self._function.__qualname__}>"
 
 
+RemoteFunction.__module__ = "ftray.api.remote_function"  # Stored pickles and the keys of checkpoints have this name.
+
+
 def _is_measured_separately(options: TaskOptions) -> bool:
     """Whether tasks with these options get their own estimates of time and memory, apart from the function's others."""
     runs_differently = options.max_calls or options.place or options.speculative or options.timeout_s

@@ -53,7 +53,8 @@ ALL = {"0", "1", "2", "3"}
 @pytest.mark.parametrize("kind", ["serial", "threaded", "async"])
 def test_a_pool_shares_its_results_and_an_unchanged_run_loads_no_model(project, kind):
     job = MODEL.replace("def predict", "async def predict") if kind == "async" else MODEL
-    job = job.replace("self.calls += 1", "await asyncio.sleep(0)") if kind == "async" else job
+    if kind != "serial":  # Calls that change the actor at the same time depend on each other's files.
+        job = job.replace("self.calls += 1", "await asyncio.sleep(0)" if kind == "async" else "pass")
     job += f"""
     start()
     pool = [Model.options(max_concurrency={1 if kind == "serial" else 4}).remote("weights") for _ in sys.argv[1]]
@@ -135,6 +136,21 @@ def test_a_model_that_the_first_call_loads_counts_for_all_calls(project, concurr
     assert project.run().ran == {"0"}
     project.write({"weights": "2"})
     assert project.run()[:2] == ({"0": 10, "1": 2, "2": 4, "3": 6}, ALL)
+
+
+def test_a_variable_that_a_library_only_passes_in_a_scan_does_not_count(project):
+    job = """
+    import urllib.request
+    @ftray.remote
+    class Model:
+        @ftray.method(checkpoint=True)
+        def predict(self): return stamped(len(urllib.request.getproxies()))
+    start(runtime_env={"env_vars": {"RUN_NUMBER": sys.argv[1]}})
+    show(result=Model.remote().predict.remote())
+    """
+    project.write({"job.py": job})
+    project.run("1")
+    assert not project.run("2").ran
 
 
 def test_a_constructor_that_was_put_off_fails_its_calls_as_usual(project):
