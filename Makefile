@@ -273,8 +273,8 @@ $(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt $(wildcar
 	    $(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --no-deps --require-hashes -r $$lock \
 	        --upgrade --target $(LIBRARIES_VENV)/rays/$$(basename $$lock .txt) || exit 1; \
 	done
-	@HF_HUB_DISABLE_TELEMETRY=1 $(LIBRARIES_VENV)/bin/python -c 'import huggingface_hub as hub; hub.snapshot_download( \
-	    "$(MODEL)", local_dir="$(LIBRARIES_VENV)/model", allow_patterns=["config.json", "model.safetensors", "tokenizer*.json"])'
+	@HF_HUB_DISABLE_TELEMETRY=1 HF_HOME=$(LIBRARIES_VENV)/huggingface $(LIBRARIES_VENV)/bin/python -c \
+	    'from sentence_transformers import SentenceTransformer; SentenceTransformer("$(MODEL)")'
 	@$(LIBRARIES_VENV)/bin/python $(COMPILE)
 	@touch $@
 

@@ -15,5 +15,5 @@ ENDS = {"serve_model": "no answer was wrong", "embed_table": "each of 2000 texts
 
 @pytest.mark.parametrize("name", ENDS)
 def test_example(name: str, tmp_path: Path) -> None:
-    model = {"MODEL": os.path.join(sys.prefix, "model"), "HF_HUB_OFFLINE": "1"}
+    model = {"HF_HOME": os.path.join(sys.prefix, "huggingface"), "HF_HUB_OFFLINE": "1"}
     assert ENDS[name] in run_to_end([str(FOLDER / f"{name}.py")], tmp_path, model)
