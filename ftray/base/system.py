@@ -175,10 +175,13 @@ def _native_getcwd() -> Callable[[], bytes | None]:
     return lambda: function(buffer, size)
 
 
+_PATH_ENCODING = sys.getfilesystemencoding()
+
+
 def getcwd() -> str:
     """Like `os.getcwd`, but keeps the GIL. Handing it to the service thread costs a submission ten times the call."""
     path = _native_getcwd()() if platforms.IS_LINUX else None
-    return os.getcwd() if path is None else os.fsdecode(path)
+    return os.getcwd() if path is None else path.decode(_PATH_ENCODING, "surrogateescape")
 
 
 def chdir(path: str) -> None:

@@ -97,7 +97,16 @@ def checks_for(core: Core, make_remote: MakeRemote, function: str, site: bytes) 
     is_uploaded = runtime.is_driver and has_uploads(runtime.environment)
     cluster = _Cluster(core, make_remote, function)
     terms = terms_of(core, function)
-    return FootprintChecks(cluster, checkpoints.handoff, site, roots, is_uploaded, checkpoints.lost_outputs, terms)
+    return FootprintChecks(
+        cluster,
+        checkpoints.handoff,
+        site,
+        roots,
+        is_uploaded,
+        checkpoints.lost_outputs,
+        terms,
+        checkpoints.tracer.unwatched,
+    )
 
 
 class _Cluster:

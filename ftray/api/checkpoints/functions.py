@@ -152,6 +152,7 @@ class Submitter:
         self._function: Function | None = None
         self._placeholders = placeholders(system.urandom(16)) if self._marked else iter(())
         self._code: Code | None = None
+        self._of_driver = core.runtime.root_context if b"" in self._checkpoints.scopes else None
         self._source: Source | None = None
         # What the driver submits without a mark is no part of a checkpointed call: its results count by content.
         self._in_task = not core.runtime.is_driver or not core.runtime.endpoint
@@ -257,7 +258,7 @@ class Submitter:
             self._checkpoints.tell_call(caller, self._source.name)
         if not self._marked and not self._is_internal:
             self._checkpoints.count_unmarked(self._name)
-        scope = scope_of(core, self._job, context)
+        scope = self._checkpoints.scopes[b""] if context is self._of_driver else scope_of(core, self._job, context)
         if scope is None:
             if self._marked:
                 self._warn("scope", NO_NAME)

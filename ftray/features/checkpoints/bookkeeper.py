@@ -17,7 +17,6 @@ from ftray.features.checkpoints import formats
 from ftray.features.checkpoints.footprints import records as footprints
 from ftray.features.checkpoints.footprints.aftermath import Terms, aftermath_key
 from ftray.features.checkpoints.footprints.aftermaths import Aftermaths
-from ftray.features.checkpoints.footprints.records import Footprint
 from ftray.features.checkpoints.formats import Record
 from ftray.features.checkpoints.ledger import NOTHING, SIMULATED, Ledger
 from ftray.features.checkpoints.run_recorder import RunRecorder
@@ -41,7 +40,7 @@ class Bookkeeper:
         aftermaths: Aftermaths,
         terms: Callable[[], Terms],
     ) -> None:
-        self._aftermaths = aftermaths
+        self.aftermaths = aftermaths
         self._terms = terms
         self._sleepers: dict[bytes, list[Reply] | None] = {}
         """By actor: the requests that wait until a call needs it; None once one has."""
@@ -60,7 +59,7 @@ class Bookkeeper:
             "call": ledger.on_call,
             "count": self.count,
             "caveat": self._tally.add_caveat,
-            "used": lambda function, key, content: self.on_used(function, key, footprints.decode(content), False),
+            "used": lambda function, key, content: aftermaths.on_used(function, key, footprints.decode(content)),
             "wake": self._wake,
         }
 
@@ -79,7 +78,7 @@ class Bookkeeper:
         elif operation == "terms":
             self._find_terms(arguments[0], reply)
         elif operation == "compare_aftermath":
-            self._service.submit(lambda: msgspec.msgpack.encode(self._aftermaths.compare(arguments[0])), reply)
+            self._service.submit(lambda: msgspec.msgpack.encode(self.aftermaths.compare(arguments[0])), reply)
         elif operation == "sleep":
             if self._service.store.was_empty() or (sleepers := self._sleepers.setdefault(arguments[0], [])) is None:
                 reply(b"")
@@ -110,7 +109,7 @@ class Bookkeeper:
     def _find_terms(self, function: str, reply: Reply) -> None:
         terms = self._terms()
         if self._service.store.had_logs(function) and system.owns_interpreter:
-            read = self._aftermaths.read
+            read = self.aftermaths.read
             self._service.submit(lambda: msgspec.msgpack.encode(Terms(terms.job, terms.trusts, read(function))), reply)
         else:
             reply(msgspec.msgpack.encode(terms))
@@ -120,20 +119,16 @@ class Bookkeeper:
         for reply in sleepers or ():
             reply(b"")
 
-    def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool) -> None:
-        """A call with files has run, or is reused."""
-        for name, record in self._aftermaths.on_used(function, key, footprint, has_run):
-            self._commit_all(name, [(aftermath_key(name), record)], lambda result: None)
-
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
         if record.footprint and (footprint := footprints.decode(record.footprint)).files:
-            self.on_used(function, key, footprint, has_run=True)
+            for name, aftermath in self.aftermaths.on_run(function, key, footprint):
+                self._commit_all(name, [(aftermath_key(name), aftermath)], lambda result: None)
         record.evidence, bases = self._basis_of(function, source)
         self._commit_all(function, [*bases, (key, record)], reply)
 
     def store_aftermaths(self, is_finished: bool) -> None:
         """Call it without the lock, when the job ends."""
-        for function, record in self._aftermaths.close(is_finished) if system.owns_interpreter else ():
+        for function, record in self.aftermaths.close(is_finished) if system.owns_interpreter else ():
             with self._reactor.lock:
                 self._commit_all(function, [(aftermath_key(function), record)], lambda result: None)
 

@@ -312,7 +312,8 @@ class CheckpointedCalls(Feature):
         """Completes a call from its record, unless there is a reason why not."""
         if not self._is_deferred(call):
             return
-        why = why or _why_untrusted(call, record)
+        if record is not None and record.footprint is None:
+            why = why or _why_untrusted(call, record)
         if record is None or why or len(record.values) != call.task.num_returns:
             self._count(call, why or NOT_STORED)
             self.run(call)
@@ -336,7 +337,7 @@ class CheckpointedCalls(Feature):
             for caveat in footprints.caveats_of(footprint) + terms.caveats_of(footprint):
                 self._requests.send(self._job.driver, "caveat", (function.name, caveat), lambda result: None)
         if footprint.files and self._bookkeeper is not None:
-            self._bookkeeper.on_used(function.name, call.key, footprint, has_run=False)
+            self._bookkeeper.aftermaths.on_used(function.name, call.key, footprint)
         elif footprint.files:
             used = function.name, call.key, footprints.encode(footprint)
             self._requests.send(self._job.driver, "used", used, lambda result: None)
@@ -388,7 +389,8 @@ class CheckpointedCalls(Feature):
         states = self._runtime.states
         wanted = []
         large = []
-        self._identities.used.update(call.inputs)
+        if call.inputs:
+            self._identities.used.update(call.inputs)
         for object_id, value, payload, identity in zip(
             object_ids, record.values, payloads, _identities_of(call, record)
         ):

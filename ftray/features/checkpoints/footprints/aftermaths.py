@@ -1,8 +1,8 @@
 """Follows the files of the calls that a job uses, and reads and writes the aftermaths of their functions.
 
-Role: shell, in the driver. `on_used` runs under the runtime's lock. The other methods read files, and do not. The
-driver may not see the files of other nodes. Such an input counts as cleaned up, and such an updated file only has to
-exist.
+Role: shell, in the driver. The `on_` methods run under the runtime's lock. The other methods read files, and do not.
+The driver may not see the files of other nodes. Such an input counts as cleaned up, and such an updated file only has
+to exist.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ FOLLOWED_MAX = 1_000_000
 """The most inputs, and the most outputs, that are followed for one function."""
 REWRITES_MAX = 64
 """Beyond this many updated files, a running job rewrites an aftermath only when their number has doubled."""
+_CLEANABLE = frozenset((*INPUTS, Kind.LISTING))
 
 
 class _Account:
@@ -92,27 +93,27 @@ class Aftermaths:
             self._held.add(file)
         return holds
 
-    def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool) -> list[tuple[str, Record]]:
-        """Takes note of a call that has run or is reused. Returns the aftermaths to store before its result."""
-        account = self._account(function)
-        concerned = {function: account}
+    def on_used(self, function: str, key: bytes, footprint: Footprint) -> None:
+        """Takes note of a call that is reused, or has run."""
+        account = self._accounts.get(function) or self._account(function)
         for file in footprint.files:
-            kind = file.kind
-            if kind in INPUTS or kind is Kind.LISTING:
+            if file.kind in _CLEANABLE:
                 if len(account.inputs) < FOLLOWED_MAX:
                     account.inputs[file.name] = file
-            elif kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
+            elif file.kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
                 account.writers.setdefault(file.name, []).append(key)
-                if kind is Kind.OUTPUT and has_run:
-                    self._rewritten.add(file.name)
-                elif kind is Kind.UPDATED and file.name not in self._updated:
-                    self._updated[file.name] = file
-                    concerned |= {name: each for name, each in self._accounts.items() if file.name in each.writers}
-                for each in concerned.values() if file.name in self._updated else ():
-                    each.updated.update([file.name] * (file.name in each.writers))
-        if not has_run:
-            return []
-        return [(name, self._marked(each, footprint.job)) for name, each in concerned.items() if _is_outdated(each)]
+                if file.kind is Kind.UPDATED:
+                    self._updated.setdefault(file.name, file)
+                for each in list(self._accounts.values()) if file.name in self._updated else ():
+                    if file.name in each.writers:
+                        each.updated.add(file.name)
+
+    def on_run(self, function: str, key: bytes, footprint: Footprint) -> list[tuple[str, Record]]:
+        """Takes note of a call that has run. Returns the aftermaths to store before its result."""
+        self.on_used(function, key, footprint)
+        self._rewritten.update(file.name for file in footprint.files if file.kind is Kind.OUTPUT)
+        concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
+        return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
 
     def _marked(self, account: _Account, job: bytes) -> Record:
         """What holds if this job is interrupted."""

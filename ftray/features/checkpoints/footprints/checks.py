@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import cache, cached_property, partial
 from typing import Protocol
 
@@ -53,7 +54,9 @@ class FootprintChecks:
         is_uploaded: bool,
         lost_outputs: set[bytes],
         terms: Terms,
+        unwatched: Callable[[], AbstractContextManager[None]],
     ) -> None:
+        self._unwatched = unwatched
         self.terms = terms
         self.is_ready = not terms.aftermath.shared
         """Until then, no call of the function may run. Any check makes it ready."""
@@ -88,10 +91,12 @@ class FootprintChecks:
         runs_anywhere, has_own_folders = _traits(file.site or self.site)
         if not runs_anywhere:  # Machines from one image have files with equal stamps.
             return False
-        if not file.name.startswith(b"/"):
+        path = file.name
+        if not path.startswith(b"/"):
+            path = roots.path_of(path, file.root)
             if self._is_uploaded or has_own_folders or (file.root and file.root not in roots.folders):
                 return False
-        if is_untouched(file, roots.path_of(file.name, file.root)):
+        if is_untouched(file, path):
             return True
         return self._runs_tasks_here and status_of(file, roots, is_quick=True) is Status.SAME
 
@@ -131,7 +136,8 @@ class FootprintChecks:
                 terms.aftermath = Aftermath()
                 terms.aftermath = self._cluster.compared_aftermath()
             verdicts = [x.doubt or terms.why_untrusted(x) or self._why_lost(x.actors) for _, x in calls]
-            statuses = self._statuses([file for (_, x), why in zip(calls, verdicts) if not why for file in x.files])
+            with self._unwatched():
+                statuses = self._statuses([file for (_, x), why in zip(calls, verdicts) if not why for file in x.files])
             return [
                 why or why_stale(footprint.files, statuses, partial(terms.excuses, key, footprint))
                 for (key, footprint), why in zip(calls, verdicts)

@@ -50,6 +50,8 @@ COARSE_TICK_NS = 2_000_000_000
 RACY_BYTES = 64 << 10
 """A larger file is not expected to be written twice within a tick, with one size."""
 
+_DATABASE = Kind.DATABASE
+_MAJOR_BITS = 0xFFFFF000_000FFF00
 _STAMP = Struct("<QQqq")
 _FLOCK = Struct("hhqqi4x")
 _F_OFD_GETLK = 36
@@ -127,7 +129,7 @@ def _stat_opened(path: bytes, flags: int) -> os.stat_result | None:
 
 def _may_be_remote(found: os.stat_result) -> bool:
     """A file system without a block device has the major number 0."""
-    return not os.major(found.st_dev)
+    return not found.st_dev & _MAJOR_BITS
 
 
 def description_of(found: Stat, path: bytes | None) -> bytes:
@@ -190,10 +192,12 @@ def _hash(path: bytes, state: State, sampled: bool) -> bytes:
             digest.update(b"%d %d" % (size, modified_ns))
             for index in range(SAMPLES + 1):
                 digest.update(os.pread(descriptor, SAMPLE_BYTES, max(0, size - SAMPLE_BYTES) * index // SAMPLES))
-            return SAMPLED + digest.digest()
-        for offset in range(0, size, CHUNK_BYTES):
-            digest.update(os.pread(descriptor, min(CHUNK_BYTES, size - offset), offset))
-    return digest.digest()
+        else:
+            for offset in range(0, size, CHUNK_BYTES):
+                digest.update(os.pread(descriptor, min(CHUNK_BYTES, size - offset), offset))
+        if stamp_of(os.fstat(descriptor)) != state.stamp:
+            raise OSError("the file has changed meanwhile")
+    return SAMPLED * sampled + digest.digest()
 
 
 _remembered_hash = lru_cache(maxsize=REMEMBERED_MAX)(_hash)
@@ -213,11 +217,9 @@ class Budget:
         is_whole = is_small or self._spent_bytes + state.size <= HASHED_BYTES_MAX
         self._spent_bytes += state.size if is_whole and not is_small else 0
         try:
-            digest = file_digest(path, state, not is_whole)
+            return file_digest(path, state, not is_whole)
         except OSError:
             return b""
-        now = state_of(path)
-        return digest if now is not None and now.stamp == state.stamp else b""
 
 
 # --- folders ----------------------------------------------------------------------------------------------------------
@@ -271,7 +273,14 @@ def _tree_digest(folder: bytes, sampled: bool) -> bytes:
 
 def is_untouched(file: File, path: bytes) -> bool:
     """Whether this is the very file that was recorded, and nobody has written it since."""
-    found = _stat(path, follows=True) if file.stamp and not _has_log(file, path) else None
+    if not file.stamp or (file.kind is _DATABASE and _has_log(file, path)):
+        return False
+    try:
+        found: os.stat_result | None = os.stat(path)
+    except (OSError, ValueError):
+        return False
+    if found is not None and _may_be_remote(found):
+        found = _stat(path, follows=True)
     return found is not None and stamp_of(found) == file.stamp
 
 

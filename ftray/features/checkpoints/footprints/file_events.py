@@ -93,7 +93,7 @@ class FileEvents:
                 sys.addaudithook(_on_audit_event)
 
     def collector(self) -> TaskFiles:
-        return TaskFiles(self.roots, self._is_code)
+        return TaskFiles(self.roots, self._is_code, self.unwatched)
 
     def _is_code(self, path: bytes) -> bool:
         """Warnings and tracebacks read sources."""

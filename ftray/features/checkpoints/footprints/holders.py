@@ -24,6 +24,7 @@ ITEMS_MAX = 64
 """A larger container is compared by its length."""
 _UNCHANGING = frozenset(("ftray", "logging", "loguru", "pathlib", "pandas", "re", "threading", "typing", "_io", "_abc"))
 """The packages whose objects change only for their own bookkeeping."""
+_OF_PYTHON = frozenset(("__builtins__", "__loader__", "__spec__", "__warningregistry__", "__annotations__"))
 _WITHOUT_PARTS = frozenset((str, bytes, bool, NoneType, ModuleType, BuiltinFunctionType, CodeType, FrameType))
 
 Shape = tuple[list[int], list[float]]
@@ -94,14 +95,18 @@ def _variables_of(function: FunctionType) -> dict[str, Any]:
 def _shapes(variables: Mapping[str, Any], known: dict[int, Shape]) -> dict[str, Shape]:
     """`known` has the shapes of this pass, by identity."""
     return {
-        name: known.get(id(value)) or known.setdefault(id(value), _shape(value))
+        name: ([id(value)], [])
+        if type(value) in _WITHOUT_PARTS
+        else known.get(id(value)) or known.setdefault(id(value), _shape(value))
         for name, value in list(variables.items())
-        if not (type(name) is str and name.startswith("__") and name.endswith("__"))
+        if name not in _OF_PYTHON
     }
 
 
 def _update(shapes: dict[str, Shape], variables: Mapping[str, Any], known: dict[int, Shape]) -> set[Change]:
     now = _shapes(variables, known)
+    if now == shapes:
+        return set()
     changed = [name for name, shape in now.items() if shape != shapes.get(name)]
     changes = {(name, _how(shapes.get(name), now[name])) for name in changed if type(variables[name]) is not ModuleType}
     shapes.update(now)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 
 from msgspec.structs import replace
 
@@ -73,7 +73,10 @@ class _Use:
 class TaskFiles:
     """`is_code` says whether a path is the source of a loaded module, which the evidence about code covers."""
 
-    def __init__(self, roots: Roots, is_code: Callable[[bytes], bool]) -> None:
+    def __init__(
+        self, roots: Roots, is_code: Callable[[bytes], bool], unwatched: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._unwatched = unwatched
         self._roots = roots
         self._is_code = is_code
         self.uses: dict[bytes, _Use] = {}
@@ -222,7 +225,7 @@ class TaskFiles:
         state = state_of(path, follows=False)
         files = []
         if state is not None and stat.S_ISLNK(state.stat[0]):
-            with suppress(OSError):
+            with suppress(OSError), self._unwatched():
                 files.append(self._file(Kind.LINK, use, os.readlink(path)))
             state = state_of(path)
         if state is None:
@@ -231,7 +234,8 @@ class TaskFiles:
             if before is not None and before[1] == state.stat[1] and (use.names is not None or not operations & MOVE):
                 return None
             if operations & MOVE and not files:
-                files += self._moved_in(use)
+                with self._unwatched():
+                    files += self._moved_in(use)
             return [*files, self._file(Kind.TESTED, use, FOLDER)]
         if not state.is_file:
             return files

@@ -235,7 +235,7 @@ class Tracer:
 
     def _settle(self, trace: Trace) -> None:
         if readers := [each for each in list(self._running) if each.files and each.files.has_news]:
-            with self._untimed(), self.unwatched():
+            with self._untimed():
                 self._cached.settle(readers)
 
     def _send(self, trace: Trace, has_ended: bool) -> Footprint:
@@ -243,7 +243,7 @@ class Tracer:
         is_notable = self._unchecked or (events is not None and (events.refusal or events.sockets))
         if not (trace.files or trace.unsent or trace.calls or self._cached or is_notable):
             return EMPTY
-        with self._untimed(), self.unwatched():
+        with self._untimed():
             footprint = self._take(trace, has_ended)
             if footprint != EMPTY:
                 concerns_only_progress = not has_ended and footprint.doubt == _NOT_YET

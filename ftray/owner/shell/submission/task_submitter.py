@@ -145,10 +145,15 @@ class TaskSubmitter:
         if runtime.closed:
             runtime.check_open()
         task.args = payload
-        runtime.table.add_returns(return_ids(task.task_id, task.num_returns))
-        runtime.table.add_submitted(task.pinned_ids)
+        if task.num_returns == 1:
+            runtime.entries[task.task_id + INDEX0] = Entry(None, "", 1)
+        else:
+            runtime.table.add_returns(return_ids(task.task_id, task.num_returns))
+        if task.pinned_ids:
+            runtime.table.add_submitted(task.pinned_ids)
         runtime.features.on_task_added(task, payload)
-        runtime.tick_soon()
+        if not runtime.ticking:
+            runtime.tick_soon()
         if self._objects.sites is not None:
             note_site(self._objects.sites, task.task_id + INDEX0)
         self.table.park(task, DEFERRED, reason)

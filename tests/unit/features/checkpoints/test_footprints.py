@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,7 @@ def in_folder(tmp_path, monkeypatch):
 
 def task_with(*uses):
     """A task that is about to do each operation on its path."""
-    files = TaskFiles(Roots(os.getcwd()), lambda path: False)
+    files = TaskFiles(Roots(os.getcwd()), lambda path: False, nullcontext)
     for operation, name in uses:
         path = os.fsencode(os.path.abspath(name))
         state = contents.state_of(path)
