@@ -34,5 +34,5 @@ def answer(server: socket.socket) -> None:
     with suppress(OSError, ValueError), server.accept()[0] as client:
         if _CREDENTIALS.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1] == os.getuid():
             client.settimeout(TIMEOUT_S)
-            with open(f"/proc/{int(client.recv(32))}/mem", "rb", buffering=0) as memory:
+            with open(f"/proc/{int(client.recv(32))}/mem", "r+b", buffering=0) as memory:
                 socket.send_fds(client, [b"."], [memory.fileno()])

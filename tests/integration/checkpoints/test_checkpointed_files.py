@@ -147,6 +147,30 @@ def test_a_resolved_link_counts(project):
     assert set(project.run().values.values()) == {"2"}
 
 
+SHELL_EDITS = {  # The expression, the command that makes its files, and the one that changes its value.
+    "type": ("list(os.walk('tree'))", "mkdir tree; touch tree/x", "rm tree/x; mkdir tree/x"),
+    "proc": ("open('/proc/self/cwd/plain').read()", "echo 1 > plain", "echo 2 > plain"),
+    "parent": (
+        "open('up/../v').read()",
+        "mkdir -p p/a q/a; echo 1 > p/v; echo 2 > q/v; ln -s p/a up",
+        "ln -sfn q/a up",
+    ),
+    "entered": ("os.popen('cd in && cat v').read()", "ln -s p in", "ln -sfn q in"),
+    "executable": ("os.access('tool', os.X_OK)", "touch tool", "chmod +x tool"),
+    "mode": ("os.stat('secret').st_mode", "touch secret", "chmod 400 secret"),
+}
+
+
+def test_types_modes_and_the_links_on_the_way_count(project):
+    project.write({"job.py": job_of({name: each[0] for name, each in SHELL_EDITS.items()})})
+    for step in (1, 2):
+        subprocess.run(
+            "; ".join(each[step] for each in SHELL_EDITS.values()), shell=True, check=True, cwd=project.folder
+        )
+        assert project.run().ran == calls_of(SHELL_EDITS)
+        assert not project.run().ran
+
+
 def test_the_files_of_libraries_and_databases_count(project):
     numpy = pytest.importorskip("numpy")
     pandas = pytest.importorskip("pandas")
@@ -469,6 +493,12 @@ def test_the_summary_counts_the_calls_that_have_used_the_network(project):
     project.run()
     log = project.run().log
     assert "online: 2 skipped tasks had used the network" in log and "offline" not in log
+
+
+def test_the_end_of_a_background_job_does_not_interrupt_a_shells_test_for_a_file(project):
+    script = "for each in $(seq 300); do true & test -f job.py || echo missed; done; wait"
+    project.write({"job.py": job_of({"shell": f"os.popen({script!r}).read()"})})
+    assert set(project.run().values.values()) == {""}
 
 
 def test_the_files_of_a_setup_hook_count(project):

@@ -11,18 +11,18 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from itertools import filterfalse, islice
+from itertools import islice
 from struct import Struct
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_digest
 
 from ftray.base import system
-from ftray.features.checkpoints.footprints.listener import NAMES_MAX, Stat
+from ftray.features.checkpoints.footprints.listener import NAMES_MAX, Stat, listed_name
 from ftray.features.checkpoints.footprints.paths import Roots, is_bookkeeping
 from ftray.features.checkpoints.footprints.records import FOLDER, OUTPUTS, File, Kind, Status
 from ftray.features.checkpoints.footprints.system_calls import UNWATCHED
@@ -42,8 +42,10 @@ SAMPLED = b"sampled:"
 """Starts a digest that does not cover the whole content."""
 ANY_CONTENT = b"any"
 """In the records of 0.3.0: the digest of a file that only has to exist."""
-SOME_FILE = b"file"
-"""The description of a regular file of which a call knows only that it exists."""
+SOME_FILE, SOME_PROGRAM = EXISTING = b"file", b"program"
+"""The descriptions of a regular file of which a call knows only that it exists, and whether it may be executed."""
+TYPED = b"typed:"
+"""Starts the digest of a listing that tells folders from files. Those of 0.3.0 do not."""
 TICK_NS = 20_000_000
 """The longest time for which a file system with fractions of seconds gives all changes the same time."""
 COARSE_TICK_NS = 2_000_000_000
@@ -133,11 +135,13 @@ def _may_be_remote(found: os.stat_result) -> bool:
 
 
 def description_of(found: Stat, path: bytes | None) -> bytes:
-    """What a test says. With its `path`, a file's size and time count too."""
+    """What a test says. With its `path`, a file's size, time and mode count too."""
     mode, _, size, modified_ns = found
     if not stat.S_ISREG(mode):
         return FOLDER if stat.S_ISDIR(mode) else b"special"
-    return SOME_FILE if path is None else b"%d %x %d" % (size, xxh3_64_intdigest(path), modified_ns)
+    if path is None:
+        return SOME_PROGRAM if mode & stat.S_IXUSR else SOME_FILE
+    return b"%d %x %d %o" % (size, xxh3_64_intdigest(path), modified_ns, mode)
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -225,12 +229,14 @@ class Budget:
 # --- folders ----------------------------------------------------------------------------------------------------------
 
 
-def _listing_digest(folder: bytes, state: State, patterns: Sequence[str], own_names: Sequence[bytes]) -> bytes:
+def _listing_digest(folder: bytes, state: State, file: File) -> bytes:
     """Raises OSError."""
+    is_typed = file.digest.startswith(TYPED)
     with os.scandir(folder) as entries:
         listed = islice(entries, NAMES_MAX + 1)
-        names = {entry.name for entry in listed if not patterns or any(_matches(entry, each) for each in patterns)}
-    return names_digest(names.difference(own_names))
+        matching = [x for x in listed if not file.patterns or any(_matches(x, each) for each in file.patterns)]
+        names = [listed_name(entry) if is_typed else entry.name for entry in matching]
+    return names_digest(names, set(file.own_names), is_typed)
 
 
 _remembered_listing = lru_cache(maxsize=REMEMBERED_MAX)(_listing_digest)
@@ -241,8 +247,11 @@ def _matches(entry: os.DirEntry[bytes], pattern: str) -> bool:
     return fnmatchcase(os.fsdecode(entry.name), pattern.rstrip("/")) and (pattern[-1] != "/" or entry.is_dir())
 
 
-def names_digest(names: Iterable[bytes]) -> bytes:
-    return xxh3_128_digest(b"/".join(sorted(filterfalse(is_bookkeeping, names))))
+def names_digest(names: Iterable[bytes], own: Container[bytes] = (), is_typed: bool = True) -> bytes:
+    """All empty listings have one digest."""
+    counted = [name for name in names if (bare := name.rstrip(b"/")) and bare not in own and not is_bookkeeping(bare)]
+    prefix, separator = (TYPED, b"\0") if is_typed and counted else (b"", b"/")
+    return prefix + xxh3_128_digest(separator.join(sorted(counted)))
 
 
 def _tree_digest(folder: bytes, sampled: bool) -> bytes:
@@ -315,7 +324,7 @@ def _status_at(file: File, path: bytes, is_quick: bool) -> Status:
 def _present_digest(file: File, path: bytes, state: State, is_quick: bool) -> bytes | None:
     """Raises OSError."""
     if file.kind is Kind.TESTED:
-        now = description_of(state.stat, None if file.digest == SOME_FILE else path)
+        now = description_of(state.stat, None if file.digest in EXISTING else path)
         recorded, found = file.digest.split(), now.split()
         is_copy = len(found) == len(recorded) > 1 and found[0] == recorded[0] and found[1] != recorded[1]
         return file.digest if is_copy else now  # A job in another folder has its files from another time.
@@ -323,7 +332,7 @@ def _present_digest(file: File, path: bytes, state: State, is_quick: bool) -> by
         return os.readlink(path)
     if file.kind is Kind.LISTING:
         listing = _remembered_listing if state.is_settled else _listing_digest
-        return listing(path, state, file.patterns, file.own_names)
+        return listing(path, state, file)
     sampled = file.digest.startswith(SAMPLED)
     if file.kind is Kind.TREE:
         return None if is_quick else _tree_digest(path, sampled)

@@ -10,6 +10,10 @@ local mode before, attaches to the listener that it has inherited, and gets a re
 A watched process gives commands as the folder's descriptor in a call of `readlinkat`, so they arrive in order with its
 other calls. It reads its events from a shared file, whose first byte says whether there are any.
 
+A signal interrupts a call that waits for the listener, unless its handler has `SA_RESTART`. Programs do not expect that
+of `stat`: a shell with a background job would take a file for missing. So the listener adds that flag to handlers of
+SIGCHLD. It leaves other signals alone, because programs send those to interrupt calls.
+
 Rejected: a thread in the worker (native code may open a file while it holds the GIL); one listener for a node (a task
 with a million files, or a mount that hangs, would stall all others).
 """
@@ -53,6 +57,10 @@ OPEN = 2048
 """In the table of calls: the flags decide."""
 OPEN_HOW = 4096
 """The same, for flags in a structure."""
+ENTER = 8192
+"""In the table of calls: the path becomes the current directory."""
+ON_SIGCHLD = 16384
+"""In the table of calls: a handler for SIGCHLD is installed."""
 
 Stat = tuple[int, int, int, int]
 """A file's mode, inode, size and modification time."""
@@ -90,12 +98,20 @@ _CREDENTIALS = Struct("3i")
 _AT_FDCWD = -100
 _AT_SYMLINK_NOFOLLOW = 0x100
 _RLIMIT_LOCKS = 10
+_FLAGS_AT = 8
+_SA_RESTART = 0x10000000
+_OWN_DIRECTORY = b"/proc/self/cwd/"
 _OF_PYTHON = (b"/site-packages/", b"/dist-packages/", b"/__pycache__/")
 
 
 def is_ignored(path: bytes, prefixes: tuple[bytes, ...]) -> bool:
     path += b"/"
     return path.startswith(prefixes) or _OF_PYTHON[0] in path or _OF_PYTHON[1] in path or _OF_PYTHON[2] in path
+
+
+def listed_name(entry: os.DirEntry[bytes]) -> bytes:
+    """A listing also tells which entries are folders."""
+    return entry.name + b"/" if entry.is_dir(follow_symlinks=False) else entry.name
 
 
 def operation_of_open(flags: int) -> int:
@@ -122,7 +138,7 @@ class Memories:
             if len(self._threads) >= THREADS_MAX:
                 self.forget()
             try:
-                descriptor = os.open(b"/proc/%d/mem" % thread, os.O_RDONLY)
+                descriptor = os.open(b"/proc/%d/mem" % thread, os.O_RDWR)
             except PermissionError:
                 descriptor = self._from_server(thread)
             known = self._threads[thread] = descriptor, os.path.exists(b"/proc/%d/task/%d" % (self._watched, thread))
@@ -191,6 +207,11 @@ class Recorder:
         if operation == LIST:
             self._on_listing(thread, is_own, arguments[0])
             return
+        if operation == ON_SIGCHLD:
+            if arguments[1]:
+                flags = int.from_bytes(os.pread(memory, 4, arguments[1] + _FLAGS_AT), sys.byteorder)
+                os.pwrite(memory, (flags | _SA_RESTART).to_bytes(4, sys.byteorder), arguments[1] + _FLAGS_AT)
+            return
         if operation == CONNECT:
             family = int.from_bytes(os.pread(memory, 2, arguments[1]), sys.byteorder)
             if self._skips.pop(thread, True) and family in (socket.AF_INET, socket.AF_INET6):
@@ -214,10 +235,11 @@ class Recorder:
             if thread in self._skips and self._skips.pop(thread) is False and operation == STAT:
                 self._skips[thread] = True  # This call opens the folder.
                 return
-            self._on_path(thread, is_own, operation, *self._absolute(thread, folder, path), follows)
+            self._on_spelled(thread, is_own, operation, folder, path, follows)
 
-    def _absolute(self, thread: int, folder: int, path: bytes) -> tuple[bytes, bytes]:
-        """The path, and the current directory from which it starts."""
+    def _on_spelled(self, thread: int, is_own: bool, operation: int, folder: int, path: bytes, follows: bool) -> None:
+        if path.startswith(_OWN_DIRECTORY):
+            folder, path = _AT_FDCWD, path[len(_OWN_DIRECTORY) :]
         directory = b""
         if not path.startswith(b"/"):
             if folder == _AT_FDCWD:
@@ -227,9 +249,21 @@ class Recorder:
             path = start.rstrip(b"/") + b"/" + path
         if b"/." in path or b"//" in path or path.endswith(b"/"):
             before, parent, rest = (path + b"/").rpartition(b"/../")
-            path = os.path.realpath(before + parent) + b"/" + rest if parent else path
+            if parent:
+                self._on_links(thread, is_own, before, directory)
+                path = os.path.realpath(before + parent) + b"/" + rest
             path = b"/" + os.path.normpath(path).lstrip(b"/")
-        return path, directory
+        if operation == ENTER:
+            self._on_links(thread, is_own, path, directory)
+            operation = EXISTS
+        self._on_path(thread, is_own, operation, path, directory, follows)
+
+    def _on_links(self, thread: int, is_own: bool, path: bytes, directory: bytes) -> None:
+        """Notes the links in a path, since only what it resolves to will be seen."""
+        while path:
+            if os.path.islink(path):
+                self._on_path(thread, is_own, EXISTS, path, directory, follows=False)
+            path = path.rpartition(b"/")[0]
 
     def _folder(self, thread: int, descriptor: int) -> tuple[bytes, bytes]:
         link = b"/proc/%d/fd/%d" % (thread, descriptor)
@@ -268,11 +302,11 @@ class Recorder:
         path, directory = self._folder(thread, descriptor)
         if (key := (thread, LIST << 1, path)) not in self._events and not is_ignored(path, self._ignored):
             with os.scandir(path) as entries:
-                names = [entry.name for entry, _ in zip(entries, range(NAMES_MAX + 1))]
+                names = [listed_name(entry) for entry, _ in zip(entries, range(NAMES_MAX + 1))]
             if len(names) > NAMES_MAX:
                 self._add_unseen(thread, b"it has listed a folder with too many entries")
             else:
-                self._add(key, (thread, is_own, LIST, path, directory, (stat.S_IFDIR, 0, 0, 0), b"/".join(names)))
+                self._add(key, (thread, is_own, LIST, path, directory, (stat.S_IFDIR, 0, 0, 0), b"\0".join(names)))
 
     def _add(self, key: tuple[int, int, bytes | int], event: Event) -> None:
         if len(self._events) < EVENTS_MAX:

@@ -11,9 +11,11 @@ from typing import NamedTuple
 
 from ftray.features.checkpoints.footprints.listener import (
     CONNECT,
+    ENTER,
     EXISTS,
     LIST,
     MOVE,
+    ON_SIGCHLD,
     OPEN,
     OPEN_HOW,
     READ,
@@ -34,6 +36,7 @@ _LOAD, _AND, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x54, 0x15, 0x35
 _NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
 _X32_CALLS = 0x40000000
+_SIGCHLD = 17
 
 
 class Call(NamedTuple):
@@ -43,6 +46,8 @@ class Call(NamedTuple):
     """Empty if the call lets a program use files unseen."""
     passes_with: int = 0
     """The flags with which the call is not reported."""
+    only_for: int | None = None
+    """The only first argument with which it is reported."""
 
 
 def _path(operation: int, at: int = 0, flags_at: int = -1, follows: bool = True) -> Operand:
@@ -68,7 +73,7 @@ CALLS = {
     "faccessat2": Call(439, 439, (_in_folder(EXISTS, flags_at=3),)),
     "readlink": Call(89, None, (_path(EXISTS, follows=False),)),
     "readlinkat": Call(267, 78, (_in_folder(EXISTS, follows=False),)),
-    "chdir": Call(80, 49, (_path(EXISTS),)),
+    "chdir": Call(80, 49, (_path(ENTER),)),
     "getdents": Call(78, None, (_path(LIST),)),
     "getdents64": Call(217, 61, (_path(LIST),)),
     "execve": Call(59, 221, (_path(READ),)),
@@ -86,6 +91,7 @@ CALLS = {
     "symlink": Call(88, None, (_path(WRITE, 1, follows=False),)),
     "symlinkat": Call(266, 36, (_in_folder(WRITE, 1, follows=False),)),
     "connect": Call(42, 203, (_path(CONNECT),)),
+    "rt_sigaction": Call(13, 134, (_path(ON_SIGCHLD),), only_for=_SIGCHLD),
     "io_uring_setup": Call(425, 425, ()),
 }
 
@@ -116,5 +122,7 @@ def filter_for(machine: str) -> bytes:
         if flags := call.passes_with:
             load = _LOAD, 0, 0, _ARGUMENTS_AT + 8 * call.operands[0][3]
             steps = [load, (_AND, 0, 0, flags), (_JUMP_IF_EQUAL, 0, 1, flags), allow, notify]
+        elif call.only_for is not None:
+            steps = [(_LOAD, 0, 0, _ARGUMENTS_AT), (_JUMP_IF_EQUAL, 1, 0, call.only_for), allow, notify]
         program += [(_JUMP_IF_EQUAL, 0, len(steps), number), *steps]
     return b"".join(INSTRUCTION.pack(*instruction) for instruction in (*program, allow))

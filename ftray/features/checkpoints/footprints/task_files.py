@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, suppress
 from msgspec.structs import replace
 
 from ftray.features.checkpoints.footprints import contents
-from ftray.features.checkpoints.footprints.contents import SOME_FILE, State, description_of, state_of
+from ftray.features.checkpoints.footprints.contents import EXISTING, State, description_of, state_of
 from ftray.features.checkpoints.footprints.listener import (
     APPEND,
     LINK,
@@ -122,7 +122,7 @@ class TaskFiles:
     def add_related(self, footprint: Footprint) -> None:
         """Takes note of what subtasks have written, and of the files of the saved progress from which the call goes
         on."""
-        of_progress = {file.name: file.root for file in footprint.files if not file.site and file.digest == SOME_FILE}
+        of_progress = {file.name: file.root for file in footprint.files if not file.site and file.digest in EXISTING}
         for name in footprint.written:
             path = os.path.normpath(self._roots.path_of(name, of_progress.get(name, b"")))
             self._note_written(path)
@@ -206,7 +206,7 @@ class TaskFiles:
             yield self._file(Kind.LINK, use, use.link)
         if use.names is not None:
             own = self._written_in.get(path, set())
-            digest = contents.names_digest(set(use.names.split(b"/")) - own - {b""})
+            digest = contents.names_digest(use.names.split(b"\0"), own)
             yield replace(self._file(Kind.LISTING, use, digest), own_names=tuple(sorted(own)))
         elif before is None:
             yield self._file(Kind.ABSENT, use)
@@ -242,7 +242,7 @@ class TaskFiles:
         if not operations & _REPLACING and before is not None and before[1:] == state.stat[1:]:
             return None if operations & (READ | UPDATE) else []
         if not has_ended:
-            return [*files, self._file(Kind.TESTED, use, SOME_FILE)]
+            return [*files, self._file(Kind.TESTED, use, description_of(state.stat, None))]
         if operations & _REPLACING:
             return [*files, self._with_content(Kind.OUTPUT, use, state)]
         if state.size > contents.SMALL_BYTES:  # Each of many calls would hash a large database.
