@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from chaos.programs import accounts, billing, drills, relays, shuffles, surveys
+from chaos.programs import accounts, billing, drills, inferences, relays, shuffles, surveys
 
 IMPORTS = """\
 import asyncio  #? async
@@ -23,6 +23,7 @@ import trio  #? trio
 import ftray
 from ftray.base import system #? system
 from chaos.programs import Probe, Reporter
+from ftray.util import ActorPool  #? inferences
 from ftray.util import DurableDict  #? billing
 from ftray.util import FtrayExecutor  #? surveys
 from ftray.util import get_placement_group  #? own_group
@@ -169,6 +170,7 @@ def pass_box(step, box, padding=0):
     "shuffles": shuffles.SOURCE,
     "surveys": surveys.SOURCE,
     "relays": relays.SOURCE,
+    "inferences": inferences.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

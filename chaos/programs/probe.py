@@ -18,7 +18,7 @@ import msgspec
 
 import ftray
 from chaos.programs.oracle import mix
-from chaos.programs.records import Outcome, ProgressEvent, Run, Statement, balances_text, digest
+from chaos.programs.records import Job, Outcome, ProgressEvent, Run, Statement, balances_text, digest
 from chaos.programs.rendering import Source, source_of
 from chaos.programs.steps import Program
 from ftray.exceptions import FtrayError, TaskError
@@ -122,7 +122,8 @@ class Probe:
     """The harness's view of one run of a program.
 
     `on_pause` is called in the driver with the id of each pause. Runs are collected in the file `path`, which all
-    workers must be able to write, or else in this process's memory under `name`: a new probe takes that name over.
+    workers must be able to write, or else in this process's memory under `name`: a probe takes that name over when it
+    is made, and when it runs a program.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class Probe:
     ) -> None:
         self.outcomes: list[Outcome] = []
         self.finished = False
+        self.job: Job = "first"
         self.reporter = Reporter(name, str(path))
         self.on_run: Callable[[Run], object] = lambda run: None
         self.on_progress: Callable[[ProgressEvent], object] = lambda event: None
@@ -212,6 +214,8 @@ class Probe:
 
     def execute(self, source: Source) -> None:
         self._source = source
+        if not self.reporter.path:
+            _probes[self.reporter.name] = self
         namespace: dict[str, Any] = {"__name__": "__main__"}  # so that its functions are pickled by value
         exec(compile(source.text, FILE_NAME, "exec", dont_inherit=True), namespace)
         namespace["report"] = self.reporter

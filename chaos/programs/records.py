@@ -11,6 +11,9 @@ from typing import Literal
 
 import msgspec
 
+Job = Literal["earlier", "first", "resumed"]
+"""The jobs that share a checkpoint directory, in their order. Faults are aimed at the one called "first"."""
+
 
 class Statement(msgspec.Struct, frozen=True):
     """The state of an account."""

@@ -26,6 +26,16 @@ _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
         {"workers": 1},
     ],
     s.Relay: [{"padding": 0}, {"sleep_ms": 0}, {"maxsize": 0}, {"aims_at_queue": False}],
+    s.Inference: [
+        {"count": 2, "stored": 0},
+        {"stored": 0},
+        {"grows": False},
+        {"padding": 0},
+        {"style": "plain"},
+        {"members": 1},
+        {"caller": "driver"},
+        {"pending": False},
+    ],
     s.Payroll: [{"count": 2}, {"padding": 0}, {"wrap": "none"}, {"maker": "task"}, {"stamped": False}],
     s.Backlog: [{"count": 2}, {"padding": 0}, {"wrap": "list"}, {"style": "plain"}],
     s.Billing: [

@@ -511,6 +511,32 @@ class Relay(_Step, frozen=True):
         return range(self.id + 1, self.id + 2)
 
 
+ModelStyle = Literal["plain", "threaded", "async"]
+ModelCaller = Literal["driver", "pool", "task"]
+
+
+class Inference(_Step, frozen=True):
+    """Actors with a checkpointed method answer `count` questions (`inferences.py`)."""
+
+    count: int = 2
+    stored: int = 0
+    """How many of them an earlier job has asked. With 0 there is no such job, and the directory is new."""
+    grows: bool = False
+    """The resumed program asks one more."""
+    padding: int = 0
+    style: ModelStyle = "plain"
+    members: int = 1
+    """The number of equal actors of each model."""
+    caller: ModelCaller = "driver"
+    pending: bool = False
+    """The method's argument is the result of a task."""
+
+    @property
+    def children(self) -> range:
+        """Deliveries are reported with the first of these ids, and constructors with the second."""
+        return range(self.id + 1, self.id + 3)
+
+
 Drill = Payroll | Backlog | Billing
 
 
@@ -545,6 +571,7 @@ Step = (
     | Shuffle
     | Survey
     | Relay
+    | Inference
 )
 
 

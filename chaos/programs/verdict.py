@@ -8,13 +8,27 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from chaos.programs import drills, relays, shuffles, surveys
+from chaos.programs import drills, inferences, relays, shuffles, surveys
 from chaos.programs.durable_histories import DurableHistories
 from chaos.programs.expectations import NO_RAYLET, Expectations, Expected
 from chaos.programs.ledger import Ledger, Reading, is_reading
 from chaos.programs.oracle import expected_values
 from chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Relay, Shuffle, Step, Survey
+from chaos.programs.steps import (
+    Actor,
+    Call,
+    Drill,
+    Exit,
+    Inference,
+    Kill,
+    Program,
+    Put,
+    Read,
+    Relay,
+    Shuffle,
+    Step,
+    Survey,
+)
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -109,6 +123,9 @@ class _Case:
                 continue
             if isinstance(read, Relay):
                 yield from relays.check(read, outcome, self._runs, self._faults)
+                continue
+            if isinstance(read, Inference):
+                yield from inferences.check(read, "resumed" if self._resumed else "first", outcome, self._faults)
                 continue
             assert isinstance(read, Read)
             expected = Expected() if seen.issuperset(read.refs) else expectations[step]

@@ -178,6 +178,24 @@ def add_fault_at_last_step(
     return (*faults, Fault(kind, "run", program.steps[-1].id, delay_ms, duration_ms=_draw_duration(rng, kind)))
 
 
+def add_faults_at_inference(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+) -> tuple[Fault, ...]:
+    """Faults hit the program's last step after its first call, delivery or constructor. The driver may be lost too."""
+    step = program.steps[-1]
+    weights = {kind: AT_LAST_STEPS[kind] for group in groups for kind in GROUPS[group] if kind in AT_LAST_STEPS}
+    kinds = rng.choices(list(weights), list(weights.values()), k=rng.choice((1, 1, 2))) if weights else []
+    has_detached = any(isinstance(each, Account) and each.detached for each in program.steps)
+    if "driver" in groups and not has_detached and rng.random() < 0.4:
+        kinds.append(rng.choice((Kind.KILL_DRIVER, Kind.KILL_DRIVER, Kind.KILL_DRIVER_NODE)))
+    for kind in kinds:
+        event = rng.choice((step.id, *step.children))
+        target = INVOLVED if rng.random() < 0.6 else rng.randrange(8)  # Actors that sleep report nothing.
+        duration_ms = _draw_duration(rng, Kind.KILL_NODE if kind in GROUPS["driver"] else kind)
+        faults = (*faults, Fault(kind, "run", event, log_uniform(rng, 0.05, 50.0), target, duration_ms=duration_ms))
+    return faults
+
+
 def add_faults_at_accounts(
     rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
 ) -> tuple[Fault, ...]:

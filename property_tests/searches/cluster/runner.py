@@ -24,7 +24,8 @@ from msgspec.structs import replace
 
 from chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, judge_resumed, run_program
 from chaos.programs.billing import repeated_part
-from chaos.programs.records import ProgressEvent
+from chaos.programs.inferences import earlier_part, judge_reuse
+from chaos.programs.records import FaultSummary, ProgressEvent
 from chaos.programs.steps import Call
 from ftray.api.lifecycle import begin_checkpoints
 from ftray.base import system
@@ -104,6 +105,8 @@ class World:
         self.lacked_copies = False
         self.restarted_driver: Callable[[], object] | None = None
         """What a new driver runs if a fault ends the first, once the faults are over."""
+        self.earlier_job: Callable[[], object] | None = None
+        """What the first driver runs in a job of its own, before the event "start"."""
         self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else ""
         self._began_s = time.process_time()
         self._progress_ms = 0.0
@@ -214,6 +217,11 @@ class World:
         return core
 
     def _drive(self, driver: Callable[[], object], finished: Flag, may_leave: Flag) -> None:
+        if (earlier_job := self.earlier_job) is not None:
+            self.earlier_job = None
+            core = self.join_as_driver()
+            earlier_job()
+            joining.leave(core, node_ends=False)
         core = self.join_as_driver()
         self.injector.driver = running.thread.process
         self.injector.on_event("start")
@@ -415,15 +423,22 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     def judge_first() -> None:
         summary = replace(world.injector.summary(), lacked_copies=world.lacked_copies)
         violations = [*judge(program, probe.outcomes, probe.runs, summary), *judge_progress(progress, summary)]
+        violations += judge_reuse(program, "first", earlier.runs, probe.runs, summary)
         report(violations, f"The faults were: {summary}")
 
     def judge_second() -> None:
-        report(judge_resumed(program, probe.outcomes, second.outcomes, second.runs), "The program was resumed.")
+        violations = judge_resumed(program, probe.outcomes, second.outcomes, second.runs)
+        violations += judge_reuse(program, "resumed", earlier.runs + probe.runs, second.runs, FaultSummary())
+        report(violations, "The program was resumed.")
 
     def on_resumed_run(run: Run) -> None:
         unused_leases.on_call_started()
         world.note_progress()
 
+    earlier = Probe()
+    earlier.job = "earlier"
+    if (stored := earlier_part(program)).steps:
+        world.earlier_job = partial(run_program, stored, earlier)
     probe = Probe(on_pause)
     probe.on_run = on_run
     probe.on_progress = on_progress
@@ -436,6 +451,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
         world.sim.run(world.sim.now_ms + SETTLE_MS)
         world.injector.driver_lost = False
         second = Probe()
+        second.job = "resumed"
         second.on_run = on_resumed_run
         world.where = second.where
         world.run_driver(partial(run_program, program, second), judge_second)

@@ -28,6 +28,7 @@ from chaos.programs import (
 )
 from chaos.programs.billing import with_billing
 from chaos.programs.drills import with_drill
+from chaos.programs.inferences import with_inference
 from chaos.programs.relays import with_relay
 from chaos.programs.shuffles import with_shuffle
 from chaos.programs.steps import Actor, Call, Drop
@@ -58,7 +59,7 @@ SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
     "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
-    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3, "survey": 0.12, "relay": 0.1,
+    "billing": 0.15, "shuffle": 0.25, "delays": 0.25, "cached": 0.3, "survey": 0.12, "relay": 0.1, "inference": 0.12,
 }  # fmt: skip
 """The share of swarm seeds that have each variation."""
 Variations = dict[str, random.Random]
@@ -130,6 +131,9 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if relay := varied.get("relay"):
         program = with_relay(relay, program)
         faults = fault_drawing.add_fault_at_last_step(relay, program, faults, choices.groups, RELAY_DELAYS_MS)
+    if shape.durable and (inference := varied.get("inference")):
+        program = with_inference(inference, program)
+        faults = fault_drawing.add_faults_at_inference(inference, program, faults, choices.groups)
     kinds = {fault.kind for fault in faults}
     # A detached actor would rightly outlive a lost driver, and count as a leak.
     if kinds & GROUPS["drain"].keys() and not kinds & GROUPS["driver"].keys():

@@ -48,7 +48,7 @@ _STEP_RANGES = {
     "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64), "copies": (1, 2),
     "timeout_ms": (0, 60_000), "hangs": (0, COUNT_MAX), "checkpoint_every": (0, ALWAYS), "saves": (0, COUNT_MAX),
     "saved_bytes": (0, VALUE_BYTES_MAX), "save_ms": (0, 60_000), "saved_keys": (0, 100), "saving_calls": (0, 100),
-    "retry_delay_ms": (0, 60_000),
+    "retry_delay_ms": (0, 60_000), "stored": (0, COUNT_MAX), "members": (1, 64),
 }  # fmt: skip
 _PAYMENT_RANGES = {
     "amount": (1, ALWAYS), "padding": (0, VALUE_BYTES_MAX), "receipt_bytes": (0, VALUE_BYTES_MAX),
@@ -183,6 +183,8 @@ def _value_problems(step: Step, program: Program) -> Problems:
         yield ("strategy",), f"there is no strategy {step.strategy!r}{suggest_names(step.strategy, names)}"
     if isinstance(step, s.Call):
         yield from _call_problems(step, program)
+    if isinstance(step, s.Inference) and not program.shape.checkpoints:
+        yield ("do",), "the shape has no 'checkpoints'"
     if isinstance(step, s.Queue | s.Account) and (step.where.group or step.where.place == "group"):
         yield ("where",), f"{_VARIABLES[step.defines[0][0]]} cannot be in a placement group"
     if isinstance(step, s.Account | s.Transfer):
