@@ -255,6 +255,28 @@ def test_an_actor_restarts_in_the_middle_of_its_calls(cluster, tmp_path, size):
     assert program() == []
 
 
+@pytest.mark.parametrize("loss", ["restart", "cancel"])
+@simulated()
+def test_a_result_is_not_stored_for_a_state_that_the_actor_lacks(cluster, tmp_path, loss):
+    def program(loss):
+        begin(cluster, tmp_path)
+        model = Model.options(max_restarts=1, max_task_retries=1).remote(tmp_path)
+        model.seen.remote(gated.remote(tmp_path, None))
+        change = model.set_weight.remote(7)
+        if loss == "cancel":
+            ftray.cancel(change)
+        open_gate(tmp_path)
+        ftray.wait([change])
+        if loss == "restart":
+            (process,) = wait_until(lambda: workers_of(cluster))
+            ftray.kill(model, no_restart=False)
+            wait_until(lambda: not process.alive)
+        return ftray.get(model.predict.remote(1))
+
+    assert program(loss) == 10
+    assert program(None) == 7
+
+
 @simulated()
 def test_only_the_attempt_that_succeeds_is_stored(cluster, tmp_path):
     @ftray.remote
@@ -304,6 +326,18 @@ def test_a_task_reuses_the_results_of_its_calls(cluster, tmp_path, by_name):
         assert ftray.get(use.remote(None if by_name else model, number)) == 10 * number
         assert ran(tmp_path) == expected
         ftray.kill(model)
+
+
+@simulated()
+def test_an_actor_that_a_task_creates_shares_the_results(cluster, tmp_path):
+    @ftray.remote
+    def create(path):
+        return [Model.remote(path)]
+
+    second_job(cluster, tmp_path)
+    (model,) = ftray.get(create.remote(tmp_path))
+    assert (ftray.get(model.predict.remote(1)), ran(tmp_path)) == (10, [])
+    assert (ftray.get(model.predict.remote(2)), ran(tmp_path)) == (20, ["load", "predict2"])
 
 
 @pytest.mark.parametrize("location", [FOLDER, ""])
