@@ -139,7 +139,9 @@ def judge_reuse(
             yield Violation("runs", step.id, f"computed the delivered answers {again} again", "delivered")
         if not (faults.total or faults.stalls) and max(computed.values(), default=0) > 1:
             yield Violation("runs", step.id, f"computed an answer twice without faults: {dict(computed)}", "twice")
-        if known.issuperset(range(_counts(step)[job])) and any(run.step == step.id + 2 for run in runs):
+        # The driver's death also ends an actor's wait, just before the actor ends with its job.
+        must_sleep = known.issuperset(range(_counts(step)[job])) and not faults.driver_lost
+        if must_sleep and any(run.step == step.id + 2 for run in runs):
             yield Violation("runs", step.id, "ran a constructor, although all answers were stored", "constructor")
 
 
