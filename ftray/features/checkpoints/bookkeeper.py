@@ -120,7 +120,10 @@ class Bookkeeper:
             reply(b"")
 
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
-        if record.footprint and (footprint := footprints.decode(record.footprint)).files:
+        sent = footprint = footprints.decode(record.footprint)
+        if sent.files and (footprint := self.aftermaths.without_logs(sent)) is not sent:
+            record.footprint = footprints.encode(footprint)
+        if footprint.files:
             for name, aftermath in self.aftermaths.on_run(function, key, footprint):
                 self._commit_all(name, [(aftermath_key(name), aftermath)], lambda result: None)
         record.evidence, bases = self._basis_of(function, source)

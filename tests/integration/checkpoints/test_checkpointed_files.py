@@ -352,6 +352,61 @@ def test_a_database_that_many_calls_update_is_written_again_only_if_it_is_not_as
     assert rows() == [1, 2]
 
 
+def test_a_stray_file_is_removed_from_a_folder_that_its_call_replaces(project):
+    job = """
+        import shutil
+        @ftray.remote(checkpoint=True)
+        def write(folder):
+            if os.path.exists(folder): shutil.rmtree(folder)
+            os.makedirs(folder)
+            return stamped(open(folder + "/part", "w").write("1"))
+        start()
+        show(a=write.remote("out/a"), b=write.remote("out/b"))
+    """
+    project.write({"job.py": job})
+    project.run()
+    assert not project.run().ran
+    project.write({"out/a/stray": "", "out/stray": ""})
+    assert project.run().ran == {"a"}
+    assert os.listdir(project.folder / "out/a") == ["part"]
+
+
+def test_a_rerun_keeps_what_later_calls_have_appended(project):
+    job = """
+        @ftray.remote(checkpoint=True)
+        def write(name, mode, text, after=None):
+            if mode == "row" and not os.path.exists(name): write.__wrapped__(name, "w", "header ")
+            with open(name, mode.replace("row", "a")) as file: return stamped(file.write(text))
+        start()
+        ftray.get(write.remote("report", "a", sys.argv[1], write.remote("report", "w", "head ")))
+        show(second=write.remote("table", "row", "2", write.remote("table", "row", "1")))
+    """
+    project.write({"job.py": job})
+    for footer in ("foot", "foot", "other"):
+        project.run(footer)
+        assert (project.folder / "report").read_text() == f"head {footer}"
+        assert (project.folder / "table").read_text() == "header 12"
+
+
+@pytest.mark.parametrize("also", ["0", "int(open('config').read())"])
+def test_a_cached_input_of_the_first_call_counts_for_all(project, also):
+    job = f"""
+        import functools
+        @functools.cache
+        def read(path): return int(open(path).read())
+        @ftray.remote(checkpoint=True)
+        def difference(path): return stamped(read(path) - read("in/0") + {also})
+        start()
+        show(**{{name: difference.remote("in/" + name) for name in "012"}})
+    """
+    project.write({"job.py": job, "config": "0", **{f"in/{name}": name for name in "012"}})
+    project.run()
+    project.write({"in/1": "5"})
+    assert project.run().ran == {"1"}
+    project.write({"in/0": "10"})
+    assert project.run().values == {"0": 0, "1": -5, "2": -8}
+
+
 REGIONS = """
     @ftray.remote(checkpoint=True)
     def fill(index, letter):

@@ -8,6 +8,7 @@ auxiliary record of each function. Until then that record says that the job was 
 | --- | --- | --- |
 | an input that is gone | if it was gone at the job's end | always |
 | a listed folder that is empty or gone | if it was so at the end of a job that had failed | always |
+| a created folder with other names | if it had other names at the job's end | always |
 | an updated file | if it is as that job, which used the call, has left it | unless this program has changed it |
 
 The last condition makes a call run again after a reverted edit, since the job with the edit has not used that call.
@@ -36,7 +37,7 @@ class Shared(msgspec.Struct, array_like=True):
 class Aftermath(msgspec.Struct, array_like=True):
     is_interrupted: bool = False
     cleaned: set[int] = set()
-    """The `mark_of` each input that was gone."""
+    """The `mark_of` each input that was gone, and of each created folder that others have written to."""
     shared: dict[bytes, Shared] = {}
     """By name."""
 
@@ -61,11 +62,13 @@ class Terms(msgspec.Struct, array_like=True):
         if file.kind in OUTPUTS and (shared := aftermath.shared.get(file.name)) is not None:
             is_member = key in shared.keys or footprint.job in shared.jobs
             return is_member and (status is Status.CHANGED or _is_journal(file, footprint))
+        is_marked = aftermath.is_interrupted or mark_of(file) in aftermath.cleaned
         if status is Status.CHANGED:
-            return file.kind is Kind.UPDATED and not footprint.job
+            is_of_progress = not footprint.job and file.kind in (Kind.UPDATED, Kind.CREATED)
+            return is_of_progress or (file.kind is Kind.CREATED and is_marked)
         if file.kind in INPUTS and (not footprint.job or self.trusts):
             return True
-        return file.kind in (*INPUTS, Kind.LISTING) and (aftermath.is_interrupted or mark_of(file) in aftermath.cleaned)
+        return file.kind in (*INPUTS, Kind.LISTING) and is_marked
 
     def caveats_of(self, footprint: Footprint) -> list[str]:
         shared = self.aftermath.shared
@@ -86,7 +89,7 @@ def aftermath_key(function: str) -> bytes:
 
 
 def mark_of(file: File) -> int:
-    return xxh3_64_intdigest(file.root + b"\0" + file.name)
+    return xxh3_64_intdigest(b"%d\0%b\0%b" % (file.kind, file.root, file.name))
 
 
 def unchecked(why: str) -> str:

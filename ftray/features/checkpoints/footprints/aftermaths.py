@@ -25,7 +25,8 @@ FOLLOWED_MAX = 1_000_000
 """The most inputs, and the most outputs, that are followed for one function."""
 REWRITES_MAX = 64
 """Beyond this many updated files, a running job rewrites an aftermath only when their number has doubled."""
-_CLEANABLE = frozenset((*INPUTS, Kind.LISTING))
+_CREATED = Kind.CREATED
+_CLEANABLE = frozenset((*INPUTS, Kind.LISTING, Kind.CREATED))
 
 
 class _Account:
@@ -99,7 +100,7 @@ class Aftermaths:
         for file in footprint.files:
             if file.kind in _CLEANABLE:
                 if len(account.inputs) < FOLLOWED_MAX:
-                    account.inputs[file.name] = file
+                    account.inputs[file.name + b"/" if file.kind is _CREATED else file.name] = file
             elif file.kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
                 account.writers.setdefault(file.name, []).append(key)
                 if file.kind is Kind.UPDATED:
@@ -114,6 +115,20 @@ class Aftermaths:
         self._rewritten.update(file.name for file in footprint.files if file.kind is Kind.OUTPUT)
         concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
         return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
+
+    def without_logs(self, footprint: Footprint) -> Footprint:
+        """Leaves out the files that a call has only appended to. If another call has written such a file, it is no log:
+        that call will find it changed and write it again, so this one must run again too."""
+        files = tuple(file for file in footprint.files if file.kind is not Kind.APPENDED)
+        if len(files) == len(footprint.files):
+            return footprint
+        written = (x for x in footprint.files if x.name not in self._updated and self._is_written(x.name))
+        appended = next((file for file in written if file.kind is Kind.APPENDED), None)
+        doubt = "" if appended is None else f"it appends to {appended.shown()}, which another checkpointed call writes"
+        return msgspec.structs.replace(footprint, files=files, doubt=footprint.doubt or doubt)
+
+    def _is_written(self, name: bytes) -> bool:
+        return any(name in account.writers for account in list(self._accounts.values()))
 
     def _marked(self, account: _Account, job: bytes) -> Record:
         """What holds if this job is interrupted."""
@@ -136,7 +151,7 @@ class Aftermaths:
             earlier = account.earlier
             inputs = list(account.inputs.values())
             cleaned = earlier.cleaned and earlier.cleaned.difference(map(mark_of, inputs))
-            gone = [file for file in inputs if _is_gone(file, roots, is_finished)]
+            gone = [file for file in inputs if _is_excused(file, roots, is_finished)]
             has_run = account.marked_count >= 0
             shared = dict(earlier.shared)
             for name in account.updated:
@@ -167,8 +182,10 @@ def _record_of(account: _Account, aftermath: Aftermath) -> Record:
     return Record([msgspec.msgpack.encode(aftermath)])
 
 
-def _is_gone(file: File, roots: Roots, is_finished: bool) -> bool:
+def _is_excused(file: File, roots: Roots, is_finished: bool) -> bool:
     """A finished job has consumed what it has removed from a listed folder, so the next job must list it again."""
+    if file.kind is Kind.CREATED:
+        return contents.status_of(file, roots) is not Status.SAME
     if file.kind is not Kind.LISTING:
         return not os.access(roots.path_of(file.name, file.root), os.F_OK)
     return not is_finished and contents.status_of(file, roots) is Status.MISSING

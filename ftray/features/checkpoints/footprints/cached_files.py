@@ -9,7 +9,8 @@ Role: shell. The kernel reports a read once, and cannot say where its content we
 | a call that has also changed a *holder* (`holders.py`) | its function's, and those whose code names the holder |
 
 A call that fills a cache usually reads an input of its own too. So if its arguments name a file, other calls of its
-function depend on that file only if theirs do.
+function depend on that file only if theirs do. The first call is an exception, since its input may be everybody's
+baseline: that file counts for all, unless other files explain the change and no later call changes the holder.
 
 Rejected: charging all files of a worker to all its later calls (an edit of one input would rerun most of them).
 """
@@ -23,7 +24,7 @@ from typing import Any, NamedTuple, Protocol
 
 from ftray.base import system
 from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders, How
-from ftray.features.checkpoints.footprints.records import File, Footprint, Union
+from ftray.features.checkpoints.footprints.records import File, Footprint, Kind, Union, joined
 from ftray.features.checkpoints.footprints.task_files import TaskFiles
 from ftray.features.checkpoints.reach import Reached
 
@@ -58,17 +59,28 @@ class _Cache:
         self.footprint = Footprint()
         self.named: dict[bytes, dict[File, None]] = {}
         """The files that were named in the arguments of their calls, by the part of their paths that was named."""
+        self._first: list[File] | None = None
+        """Those of the first call, while they do not count for all."""
 
     def add(self, footprint: Footprint, named: Set[bytes] = frozenset()) -> None:
         if self.footprint.unchecked:
             return
-        common = []
+        common, own = [], []
         for file in footprint.files:
             *folders, last = file.name.split(b"/")
             if name := next(filter(named.__contains__, (last, *(x + b"/" for x in reversed(folders)))), None):
                 self.named.setdefault(name, {})[file] = None
+                own.append(file)
             else:
                 common.append(file)
+        if self._first is not None:
+            common += self._first
+            self._first = []
+        elif any(file.kind in (Kind.INPUT, Kind.CACHED) for file in common):
+            self._first = own
+        else:
+            common += own
+            self._first = []
         self.common.add(Footprint(tuple(common), caveats=footprint.caveats, unchecked=footprint.unchecked))
         self.footprint = _bounded(self.common.footprint())
 
@@ -111,11 +123,12 @@ class CachedFiles:
             passing = {name for name, how in changes if how is How.NUMBERS or (how is How.REPLACED and name in filled)}
             for key in [key for key in self._caches if key.is_passing and key.holder in passing]:
                 del self._caches[key]
-            for reader in readers:
-                assert reader.files is not None
-                footprint, named = reader.files.inherited(), _names_in(reader.arguments)
+            for function in {reader.name for reader in readers}:
+                calls = [reader for reader in readers if reader.name == function]
+                footprint = joined([call.files.inherited() for call in calls if call.files is not None])
+                named = _names_in([argument for call in calls for argument in call.arguments])
                 for holder, _ in changes:
-                    self._cache(_Key(holder, "", reader.name, holder in passing)).add(footprint, named)
+                    self._cache(_Key(holder, "", function, holder in passing)).add(footprint, named)
 
     def footprints(self, call: Call) -> Iterator[Footprint]:
         """The cached files on which a call depends."""

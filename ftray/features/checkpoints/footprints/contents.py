@@ -242,6 +242,15 @@ def _listing_digest(folder: bytes, state: State, file: File) -> bytes:
 _remembered_listing = lru_cache(maxsize=REMEMBERED_MAX)(_listing_digest)
 
 
+def folder_digest(folder: bytes) -> bytes:
+    """The hash of all names in a folder; empty if it cannot be read."""
+    try:
+        with os.scandir(folder) as entries:
+            return names_digest(map(listed_name, islice(entries, NAMES_MAX + 1)))
+    except OSError:
+        return b""
+
+
 def _matches(entry: os.DirEntry[bytes], pattern: str) -> bool:
     """A pattern that ends with a slash matches only folders."""
     return fnmatchcase(os.fsdecode(entry.name), pattern.rstrip("/")) and (pattern[-1] != "/" or entry.is_dir())
@@ -300,6 +309,8 @@ def _has_log(file: File, path: bytes) -> bool:
 
 def status_of(file: File, roots: Roots, is_quick: bool = False) -> Status:
     """With `is_quick`, a file counts as changed if much would have to be read to tell."""
+    if file.kind is Kind.APPENDED:  # in the footprint of saved progress
+        return Status.SAME
     found = [_status_at(file, path, is_quick) for path in roots.candidates(file)]
     if Status.CHANGED in found:
         return Status.CHANGED
@@ -330,7 +341,7 @@ def _present_digest(file: File, path: bytes, state: State, is_quick: bool) -> by
         return file.digest if is_copy else now  # A job in another folder has its files from another time.
     if file.kind is Kind.LINK:
         return os.readlink(path)
-    if file.kind is Kind.LISTING:
+    if file.kind in (Kind.LISTING, Kind.CREATED):
         listing = _remembered_listing if state.is_settled else _listing_digest
         return listing(path, state, file)
     sampled = file.digest.startswith(SAMPLED)

@@ -41,6 +41,10 @@ class Kind(enum.IntEnum):
     """A symbolic link. The digest is its target."""
     CACHED = 9
     """An input that a download would bring back, so it may be missing."""
+    CREATED = 10
+    """The names in a folder that the call has created. If it had existed, the call might have cleared it."""
+    APPENDED = 11
+    """A file to which the call has only appended. The driver takes it out before it stores the record."""
 
 
 INPUTS = Kind.INPUT, Kind.DATABASE, Kind.TREE
@@ -75,7 +79,10 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """For a listing: the entries that the call itself has written, which do not count."""
 
     def shown(self) -> str:
-        is_folder = self.kind in (Kind.LISTING, Kind.TREE) or (self.kind, self.digest) == (Kind.TESTED, FOLDER)
+        is_folder = self.kind in (Kind.LISTING, Kind.TREE, Kind.CREATED) or (self.kind, self.digest) == (
+            Kind.TESTED,
+            FOLDER,
+        )
         noun = "folder" if is_folder else "file"
         return f"the {noun} {self.name.decode(errors='replace')}"
 
@@ -206,7 +213,7 @@ def why_stale(
             lacks_input |= file.kind in INPUTS
         elif status is Status.CHANGED:
             return f"{file.shown()} {'was created' if file.kind is Kind.ABSENT else 'changed'}"
-        elif file.kind in OUTPUTS or (file.kind is Kind.TESTED and file.digest == FOLDER):
+        elif file.kind in (*OUTPUTS, Kind.CREATED) or (file.kind is Kind.TESTED and file.digest == FOLDER):
             lost_output = lost_output or file
         else:
             return f"{file.shown()} is {'empty or ' * (file.kind is Kind.LISTING)}gone"

@@ -6,6 +6,7 @@ in the page cache and the task's timeout is stopped.
 | the call has | the path counts |
 | --- | --- |
 | created, truncated, changed or removed it | as the call leaves it; not at all if it was a temporary file |
+| created it as a folder | by the names that it leaves there |
 | only appended to it | not at all: it is a log |
 | read it | by its content. If somebody has changed it meanwhile, it matches nothing |
 | listed it | by its names, apart from those that the call has written |
@@ -220,8 +221,10 @@ class TaskFiles:
     def _as_left(self, use: _Use, has_ended: bool) -> list[File] | None:
         """None if the call has not changed the path after all."""
         path, before, operations = use.path, use.before, use.operations
-        if not operations & (_REPLACING | UPDATE | READ):
-            return []
+        # A call may write a header if it finds no log.
+        began_log = operations & APPEND and not operations & (UPDATE | READ) and before is None and not use.is_new
+        if began_log or not operations & (_REPLACING | UPDATE | READ):
+            return [self._file(Kind.APPENDED, use)] if has_ended else []
         state = state_of(path, follows=False)
         files = []
         if state is not None and stat.S_ISLNK(state.stat[0]):
@@ -236,7 +239,11 @@ class TaskFiles:
             if operations & MOVE and not files:
                 with self._unwatched():
                     files += self._moved_in(use)
-            return [*files, self._file(Kind.TESTED, use, FOLDER)]
+            if (files and files[0].kind is Kind.LINK) or not has_ended:
+                return [*files, self._file(Kind.TESTED, use, FOLDER)]
+            if os.path.dirname(path) in (os.environb.get(b"TMPDIR", b"/tmp").rstrip(b"/"), b"/dev/shm"):
+                return files  # A library may keep a temporary folder until its process exits.
+            return [*files, self._file(Kind.CREATED, use, contents.folder_digest(path))]
         if not state.is_file:
             return files
         if not operations & _REPLACING and before is not None and before[1:] == state.stat[1:]:
@@ -261,8 +268,7 @@ class TaskFiles:
                     yield self._with_content(Kind.OUTPUT, _Use(path, folder.directory, None, True), state)
 
     def _without_implied(self, files: dict[bytes, list[File]]) -> list[File]:
-        """Leaves out the tests for folders that other files imply, and for the folders that libraries make for their
-        temporary files."""
+        """Leaves out the tests for folders that other files imply."""
         found = [file for each in files.values() for file in each]
         if not any(file.digest == FOLDER for file in found):
             return found
@@ -271,6 +277,4 @@ class TaskFiles:
         for path in (self._roots.working_dir + b"/", *present):
             while (path := path.rpartition(b"/")[0]) and path not in implied:
                 implied.add(path)
-        temporary = os.environb.get(b"TMPDIR", b"/tmp").rstrip(b"/"), b"/dev/shm"
-        implied.update(path for path in present if self.uses[path].is_new and os.path.dirname(path) in temporary)
         return [file for path, each in files.items() for file in each if file.digest != FOLDER or path not in implied]
