@@ -352,6 +352,25 @@ def test_a_database_that_many_calls_update_is_written_again_only_if_it_is_not_as
     assert rows() == [1, 2]
 
 
+def test_a_later_stage_that_updates_a_file_runs_again_after_an_earlier_one_has(project):
+    job = """
+        @ftray.remote(checkpoint=True)
+        def load():
+            with open("table", "r+") as table: table.write(open("input").read())
+        @ftray.remote(checkpoint=True)
+        def total():
+            with open("table", "r+") as table: return stamped(table.write(table.read(1)))
+        start()
+        ftray.get(load.remote())
+        show(total=total.remote())
+    """
+    project.write({"job.py": job, "table": ".."})
+    for text, ran in (("1", {"total"}), ("1", set()), ("2", {"total"})):
+        project.write({"input": text})
+        assert project.run().ran == ran
+        assert (project.folder / "table").read_text() == 2 * text
+
+
 def test_a_stray_file_is_removed_from_a_folder_that_its_call_replaces(project):
     job = """
         import shutil
@@ -450,7 +469,8 @@ def test_an_input_may_be_gone_only_if_its_job_has_cleaned_it_up(project, ending)
     """
     project.write({"job.py": job, "consumed": "1", "optional": "2"})
     project.run(ending)
-    assert not project.run().ran
+    run = project.run()
+    assert not run.ran and ("job was killed, such as the file consumed" in run.log) == bool(ending)
     (project.folder / "optional").unlink()
     assert project.run().values == {"consumed": "1", "optional": "default"}
 

@@ -52,7 +52,7 @@ class Aftermaths:
         self._accounts: dict[str, _Account] = {}
         self._updated: dict[bytes, File] = {}
         self._rewritten: set[bytes] = set()
-        """The names that calls of this job have written from their beginning."""
+        """The names that calls of this job have written. A function that is first called afterwards may read them."""
         self._held: set[File] = set()
         """The shared files that were as recorded, before this job began to update them."""
 
@@ -112,7 +112,7 @@ class Aftermaths:
     def on_run(self, function: str, key: bytes, footprint: Footprint) -> list[tuple[str, Record]]:
         """Takes note of a call that has run. Returns the aftermaths to store before its result."""
         self.on_used(function, key, footprint)
-        self._rewritten.update(file.name for file in footprint.files if file.kind is Kind.OUTPUT)
+        self._rewritten.update(file.name for file in footprint.files if file.kind in OUTPUTS)
         concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
         return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
 

@@ -23,7 +23,7 @@ from ftray.base.wire.threads import NoThreadError, start_thread
 from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
 from ftray.features.checkpoints.footprints.contents import ANY_CONTENT, is_untouched, status_of
 from ftray.features.checkpoints.footprints.paths import Roots
-from ftray.features.checkpoints.footprints.records import Actor, File, Footprint, Status, why_stale
+from ftray.features.checkpoints.footprints.records import INPUTS, Actor, File, Footprint, Status, why_stale
 from ftray.features.checkpoints.handoff import Handoff
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.verdicts import not_checked
@@ -69,6 +69,7 @@ class FootprintChecks:
         self._of_actors: dict[Actor, str] = {}
         self._waiting: _Waiting = []
         self._is_checking = False
+        self._missing = ""
 
     def obviously_holds(self, footprint: Footprint) -> bool:
         """Whether the footprint holds without a question to another process. Call it without the lock."""
@@ -138,12 +139,22 @@ class FootprintChecks:
             verdicts = [x.doubt or terms.why_untrusted(x) or self._why_lost(x.actors) for _, x in calls]
             with self._unwatched():
                 statuses = self._statuses([file for (_, x), why in zip(calls, verdicts) if not why for file in x.files])
+            for _, footprint in calls if terms.aftermath.is_interrupted else ():
+                self._note_missing_input(footprint, statuses)
             return [
                 why or why_stale(footprint.files, statuses, partial(terms.excuses, key, footprint))
                 for (key, footprint), why in zip(calls, verdicts)
             ]
         except Exception as error:
             return [not_checked(error)] * len(calls)
+
+    def _note_missing_input(self, footprint: Footprint, statuses: dict[File, Status]) -> None:
+        """Nothing tells whether a killed job has removed a file, or somebody else has."""
+        for file in footprint.files:
+            if file.kind in INPUTS and statuses.get(file) is Status.MISSING:
+                self._missing = self._missing or file.shown()
+                footprint.caveats += (f"an input that is gone since their job was killed, such as {self._missing}",)
+                return
 
     def _why_lost(self, actors: Sequence[Actor]) -> str:
         for actor in actors:
