@@ -10,6 +10,7 @@ import logging
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 
@@ -76,6 +77,15 @@ def _restore_environment() -> Iterator[None]:
     for name in os.environ.keys() - before.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]
     os.environ.update(before)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _stay_unwatched() -> Iterator[None]:
+    """A seccomp filter would stay with this process, and with all that later tests start."""
+    events = "ftray.features.checkpoints.footprints.file_events"
+    before = getattr(sys.modules.get(events), "_watch", None)
+    yield
+    assert getattr(sys.modules.get(events), "_watch", None) is before, "in local mode, use support.listeners.UNWATCHED"
 
 
 @pytest.fixture(autouse=True)

@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, overload
 
+from ftray.api.calls.typed import Runs
 from ftray.api.task_function import RemoteFunction as RemoteFunction  # stored pickles use this path
 from ftray.exceptions import UsageTypeError, also
 
@@ -115,11 +116,11 @@ def remote(*args: Any, **options: Any) -> Any:
 
 
 def _make(target: Any, options: dict[str, Any]) -> Any:
-    from ftray.api.actor import ActorClass
-
     if isinstance(target, type):
+        from ftray.api.actor import ActorClass  # A program with only tasks starts sooner without it.
+
         return ActorClass(target, options)
-    if isinstance(target, RemoteFunction | ActorClass):
+    if isinstance(target, Runs):
         raise TypeError(f"{target!r} is remote already; use .options(...) to change its options")
     if inspect.iscoroutinefunction(target) or inspect.isasyncgenfunction(target):
         raise UsageTypeError(

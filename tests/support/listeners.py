@@ -59,3 +59,7 @@ def refuse_seccomp() -> None:
 if __name__ == "__main__":
     refuse_seccomp()
     os.execv(sys.argv[1], sys.argv[1:])
+
+
+UNWATCHED = {"watch_checkpoint_files": 0}
+"""The settings for checkpoints in local mode, in the process that runs the tests."""

@@ -104,6 +104,7 @@ def reporter_of(core: Core) -> Reporter | None:
         checkpoints.reporter = Reporter(
             core.runtime, checkpoints.requests, _fact_about, tracer.unwatched, tracer.arrived.add
         )
+        tracer.follow_variables(checkpoints.reporter.watcher.assigned)
     return checkpoints.reporter
 
 

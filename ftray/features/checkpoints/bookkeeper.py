@@ -120,10 +120,9 @@ class Bookkeeper:
             reply(b"")
 
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
-        sent = footprint = footprints.decode(record.footprint)
-        if sent.files and (footprint := self.aftermaths.without_logs(sent)) is not sent:
-            record.footprint = footprints.encode(footprint)
-        if footprint.files:
+        if (footprint := footprints.decode(record.footprint)).files:
+            if doubt := self.aftermaths.why_rewritten(footprint):
+                record.footprint = footprints.encode(msgspec.structs.replace(footprint, doubt=doubt))
             for name, aftermath in self.aftermaths.on_run(function, key, footprint):
                 self._commit_all(name, [(aftermath_key(name), aftermath)], lambda result: None)
         record.evidence, bases = self._basis_of(function, source)
@@ -131,6 +130,8 @@ class Bookkeeper:
 
     def store_aftermaths(self, is_finished: bool) -> None:
         """Call it without the lock, when the job ends."""
+        for caveat in self.aftermaths.lost_lines():
+            self._tally.add_caveat(*caveat)
         for function, record in self.aftermaths.close(is_finished) if system.owns_interpreter else ():
             with self._reactor.lock:
                 self._commit_all(function, [(aftermath_key(function), record)], lambda result: None)

@@ -72,9 +72,9 @@ class Tally:
         self.resumed |= earlier
         self._counts[function][outcome] += 1
 
-    def add_caveat(self, function: str, caveat: str) -> None:
-        """Counts a skipped call of which the user must know something, as `Footprint.caveats` words it."""
-        self._caveats[function, caveat] += 1
+    def add_caveat(self, function: str, caveat: str, count: int = 1) -> None:
+        """Counts skipped calls of which the user must know something, as `Footprint.caveats` words it."""
+        self._caveats[function, caveat] += count
 
     def summary(self) -> str:
         """Empty for a first run."""

@@ -16,7 +16,7 @@ import builtins
 import os
 import sys
 from collections.abc import Callable, Iterator
-from functools import lru_cache
+from functools import lru_cache, update_wrapper
 from importlib import _bootstrap  # type: ignore[attr-defined, unused-ignore]
 from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source
@@ -109,7 +109,7 @@ class Watcher:
 
     def _replace(self, owner: Any, name: str, new: Any) -> None:
         old = getattr(owner, name)
-        setattr(owner, name, new)
+        setattr(owner, name, update_wrapper(new, old))  # cloudpickle must find it by its name.
         self._undo.append(lambda: setattr(owner, name, old) if getattr(owner, name) is new else None)
 
     def _install(self) -> None:

@@ -127,7 +127,7 @@ class ForkServer:
         if system.owns_interpreter:
             attach_termination_flags(memory_file("ftray-termination"))
         self._termination = termination_flags()
-        self._memory_socket = process_memory.listen() if system.owns_interpreter else None
+        self._memory_socket: system.Socket | None = None
 
     def run(self, imports_first: bool = False) -> NoReturn:
         """Serves until the node is gone. With `imports_first`, even the first worker inherits `LATER`."""
@@ -140,6 +140,7 @@ class ForkServer:
         poll = self._poll
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
+        self._memory_socket = process_memory.listen() if system.owns_interpreter else None
         if self._memory_socket is not None:
             poll.register(self._memory_socket, select.POLLIN)
         later = deque(LATER if system.owns_interpreter else ())

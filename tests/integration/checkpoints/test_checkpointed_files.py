@@ -90,6 +90,7 @@ WAYS = {
     "at_import": ("late()", "settings.ini", "[a]\nn = <N>"),
     "filled_by_unmarked_task": ("tools.cached()", "cached.json", "<N>"),
     "in_global": ("once('global.txt')", "global.txt", "<N>"),
+    "in_variable": ("int(os.environ.get('N') or os.environ.setdefault('N', open('n').read()))", "n", "<N>"),
     "template": ("tools.ENGINE.render('page.html')", "page.html", "<N>"),
     "globbed": ("len(glob.glob('*.csv'))", "<N>.csv", ""),
     "recursive": ("len(list(Path('tree').rglob('*.dat')))", "tree/<N>/x.dat", ""),
@@ -121,10 +122,11 @@ def test_an_edit_reruns_the_calls_that_have_used_the_file_and_a_move_reruns_none
         project.address = "local"
     start = "start(runtime_env={'working_dir': '.'})" if mode == "uploaded" else "start()"
     start += "\nftray.get(ftray.remote(lambda: tools.cached()).remote())"
-    names = [
-        name for name in WAYS if (mode, name) != ("uploaded", "written_elsewhere")
-    ]  # Its output ends with its job.
-    project.write({"job.py": job_of({x: WAYS[x][0] for x in names}, TOP, start), **MODULES, **files_of(names, "1")})
+    ending_with_job = {"uploaded": ("written_elsewhere", "cached_after_a_write"), "local": ("in_variable",)}
+    names = [name for name in WAYS if name not in ending_with_job.get(mode, ())]
+    project.write(
+        {"job.py": job_of({x: WAYS[x][0] for x in names}, TOP, start), "lock": "", **MODULES, **files_of(names, "1")}
+    )
     project.run()
     for edited in (names[::2], names[1::2]):
         project.write(files_of(edited, "2"))
@@ -359,7 +361,7 @@ def test_a_later_stage_that_updates_a_file_runs_again_after_an_earlier_one_has(p
             with open("table", "r+") as table: table.write(open("input").read())
         @ftray.remote(checkpoint=True)
         def total():
-            with open("table", "r+") as table: return stamped(table.write(table.read(1)))
+            with open("table", "r+b") as table: return stamped(table.write(table.read(1)))
         start()
         ftray.get(load.remote())
         show(total=total.remote())
@@ -405,6 +407,37 @@ def test_a_rerun_keeps_what_later_calls_have_appended(project):
         project.run(footer)
         assert (project.folder / "report").read_text() == f"head {footer}"
         assert (project.folder / "table").read_text() == "header 12"
+    project.write({"table": "header "})
+    assert "2 skipped tasks had appended to the file table, and those lines were not" in project.run("foot").log
+
+
+def test_calls_that_write_to_a_truncated_file_that_stays_open_run_again(project):
+    job = """
+        @ftray.remote
+        class Writer:
+            def __init__(self): self.rows = open("rows", "w")
+            @ftray.method(checkpoint=True)
+            def write(self, name): print(open(name).read(), file=self.rows, flush=True)
+        start()
+        writer = Writer.remote()
+        ftray.get([writer.write.remote(name) for name in "ab"])
+        show()
+    """
+    for text in "12":
+        project.write({"job.py": job, "a": "0", "b": text})
+        assert "which it has truncated" in project.run().log
+        assert (project.folder / "rows").read_text().split() == ["0", text]
+
+
+def test_a_watched_task_can_use_cloudpickle(project):
+    project.write(
+        {
+            "job.py": job_of(
+                {"pickled": "__import__('pickle').loads(dumps(lambda: 2))()"}, "from cloudpickle import dumps"
+            )
+        }
+    )
+    assert set(project.run().values.values()) == {2}
 
 
 @pytest.mark.parametrize("also", ["0", "int(open('config').read())"])

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
+from support.listeners import UNWATCHED
 from support.processes import wait_until
 
 import ftray
@@ -73,7 +74,7 @@ def test_an_edit_makes_the_results_of_the_old_code_and_of_later_stages_prunable(
 
 
 def test_a_directory_is_not_pruned_while_a_job_uses_it(tmp_path):
-    with ftray.init(local_mode=True, checkpoint_dir=tmp_path):
+    with ftray.init(local_mode=True, checkpoint_dir=tmp_path, _system_config=UNWATCHED):
         ftray.get(ftray.remote(checkpoint=True)(lambda: 7).remote())
         wait_until(lambda: list(tmp_path.glob("*.run")))
         assert prune(tmp_path).exit_code == 1
@@ -85,7 +86,7 @@ def test_the_setting_turns_the_run_file_off(tmp_path, monkeypatch):
     values = set()
     for setting in (0, 1):
         monkeypatch.setenv("FTRAY_RECORD_CHECKPOINT_RUNS", str(setting))
-        with ftray.init(local_mode=True, checkpoint_dir=tmp_path):
+        with ftray.init(local_mode=True, checkpoint_dir=tmp_path, _system_config=UNWATCHED):
             values.add(ftray.get(ftray.remote(checkpoint=True)(lambda: os.urandom(8)).remote()))
         assert len(list(tmp_path.glob("*.run"))) == setting
     assert len(values) == 1

@@ -8,6 +8,7 @@ import sys
 import threading
 
 import pytest
+from support.listeners import UNWATCHED
 from support.processes import Driver, run_driver, wait_for_file
 
 import ftray
@@ -128,7 +129,7 @@ def pair(folder, value):
 
 def test_local_mode_resumes_and_recomputes_damaged_values(tmp_path):
     def run(**options):
-        with ftray.init(local_mode=True, checkpoint_dir=tmp_path / "checkpoints", **options):
+        with ftray.init(local_mode=True, checkpoint_dir=tmp_path / "checkpoints", _system_config=UNWATCHED, **options):
             small, large = pair.remote(tmp_path, ftray.put(1))
             assert ftray.get([small, pair.remote(tmp_path, large)[0]]) == [1, bytes(100_000)]
         return len((tmp_path / "ran").read_text())
@@ -146,7 +147,12 @@ def test_variables_of_the_runtime_environment_count_if_the_code_names_them(tmp_p
         return os.environ["SETTING"]
 
     for value in ("1", "2"):
-        with ftray.init(local_mode=True, checkpoint_dir=tmp_path, runtime_env={"env_vars": {"SETTING": value}}):
+        with ftray.init(
+            local_mode=True,
+            checkpoint_dir=tmp_path,
+            _system_config=UNWATCHED,
+            runtime_env={"env_vars": {"SETTING": value}},
+        ):
             assert ftray.get(ftray.remote(read).options(checkpoint=True).remote()) == value
 
 

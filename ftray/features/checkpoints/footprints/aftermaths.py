@@ -53,6 +53,8 @@ class Aftermaths:
         self._updated: dict[bytes, File] = {}
         self._rewritten: set[bytes] = set()
         """The names that calls of this job have written. A function that is first called afterwards may read them."""
+        self._appended: dict[tuple[str, bytes], list[File]] = {}
+        """By function and name, those of reused calls."""
         self._held: set[File] = set()
         """The shared files that were as recorded, before this job began to update them."""
 
@@ -94,13 +96,15 @@ class Aftermaths:
             self._held.add(file)
         return holds
 
-    def on_used(self, function: str, key: bytes, footprint: Footprint) -> None:
+    def on_used(self, function: str, key: bytes, footprint: Footprint, has_run: bool = False) -> None:
         """Takes note of a call that is reused, or has run."""
         account = self._accounts.get(function) or self._account(function)
         for file in footprint.files:
             if file.kind in _CLEANABLE:
                 if len(account.inputs) < FOLLOWED_MAX:
                     account.inputs[file.name + b"/" if file.kind is _CREATED else file.name] = file
+            elif file.kind is Kind.APPENDED and not has_run:
+                self._appended.setdefault((function, file.name), []).append(file)
             elif file.kind in OUTPUTS and len(account.writers) < FOLLOWED_MAX:
                 account.writers.setdefault(file.name, []).append(key)
                 if file.kind is Kind.UPDATED:
@@ -111,21 +115,25 @@ class Aftermaths:
 
     def on_run(self, function: str, key: bytes, footprint: Footprint) -> list[tuple[str, Record]]:
         """Takes note of a call that has run. Returns the aftermaths to store before its result."""
-        self.on_used(function, key, footprint)
+        self.on_used(function, key, footprint, has_run=True)
         self._rewritten.update(file.name for file in footprint.files if file.kind in OUTPUTS)
         concerned = [(name, each) for name, each in list(self._accounts.items()) if name == function or each.updated]
         return [(name, self._marked(each, footprint.job)) for name, each in concerned if _is_outdated(each)]
 
-    def without_logs(self, footprint: Footprint) -> Footprint:
-        """Leaves out the files that a call has only appended to. If another call has written such a file, it is no log:
-        that call will find it changed and write it again, so this one must run again too."""
-        files = tuple(file for file in footprint.files if file.kind is not Kind.APPENDED)
-        if len(files) == len(footprint.files):
-            return footprint
-        written = (x for x in footprint.files if x.name not in self._updated and self._is_written(x.name))
-        appended = next((file for file in written if file.kind is Kind.APPENDED), None)
-        doubt = "" if appended is None else f"it appends to {appended.shown()}, which another checkpointed call writes"
-        return msgspec.structs.replace(footprint, files=files, doubt=footprint.doubt or doubt)
+    def why_rewritten(self, footprint: Footprint) -> str:
+        """If another call has written a file to which this one appends, that call will find it changed and write it
+        again. So this one must run again too."""
+        for file in footprint.files:
+            if file.kind is Kind.APPENDED and file.name not in self._updated and self._is_written(file.name):
+                return f"it appends to {file.shown()}, which another checkpointed call writes"
+        return ""
+
+    def lost_lines(self) -> Iterator[tuple[str, str, int]]:
+        """For the summary: the function, caveat and count of reused calls whose appended lines are gone."""
+        for (function, name), files in list(self._appended.items()):
+            state = state_of(self._roots()[0].path_of(name, files[0].root))
+            if count := sum(state is None or state.size < file.stamp for file in files):
+                yield function, f"appended to {files[0].shown()}, and those lines were not written again", count
 
     def _is_written(self, name: bytes) -> bool:
         return any(name in account.writers for account in list(self._accounts.values()))
@@ -146,7 +154,7 @@ class Aftermaths:
         budget = contents.Budget()
         left = {name: _as_left(file, roots, budget) for name, file in list(self._updated.items())}
         for function, account in list(self._accounts.items()):
-            if not account.inputs and not account.writers:
+            if not account.inputs and not account.writers and account.marked_count < 0:
                 continue
             earlier = account.earlier
             inputs = list(account.inputs.values())

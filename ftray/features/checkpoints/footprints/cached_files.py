@@ -22,6 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import PurePath
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from ftray.base import system
 from ftray.features.checkpoints.footprints.holders import OF_ACTOR, Holders, How
 from ftray.features.checkpoints.footprints.records import File, Footprint, Kind, Union, joined
@@ -81,7 +83,7 @@ class _Cache:
         else:
             common += own
             self._first = []
-        self.common.add(Footprint(tuple(common), caveats=footprint.caveats, unchecked=footprint.unchecked))
+        self.common.add(replace(footprint, files=tuple(common)))
         self.footprint = _bounded(self.common.footprint())
 
 

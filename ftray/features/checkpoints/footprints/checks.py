@@ -23,12 +23,13 @@ from ftray.base.wire.threads import NoThreadError, start_thread
 from ftray.features.checkpoints.footprints.aftermath import Aftermath, Terms
 from ftray.features.checkpoints.footprints.contents import ANY_CONTENT, is_untouched, status_of
 from ftray.features.checkpoints.footprints.paths import Roots
-from ftray.features.checkpoints.footprints.records import INPUTS, Actor, File, Footprint, Status, why_stale
+from ftray.features.checkpoints.footprints.records import INPUTS, Actor, File, Footprint, Kind, Status, why_stale
 from ftray.features.checkpoints.handoff import Handoff
 from ftray.features.checkpoints.ledger import Site
 from ftray.features.checkpoints.verdicts import not_checked
 from ftray.runtime_env import PROJECT_VARIABLE
 
+_APPENDED = Kind.APPENDED
 _Waiting = list[tuple[bytes, Footprint, Callable[[str], None]]]
 
 
@@ -87,7 +88,7 @@ class FootprintChecks:
 
     def _is_same_here(self, file: File) -> bool:
         roots = self._roots
-        if roots is None:
+        if roots is None or file.kind is _APPENDED:
             return True
         runs_anywhere, has_own_folders = _traits(file.site or self.site)
         if not runs_anywhere:  # Machines from one image have files with equal stamps.

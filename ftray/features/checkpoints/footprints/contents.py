@@ -207,6 +207,18 @@ def _hash(path: bytes, state: State, sampled: bool) -> bytes:
 _remembered_hash = lru_cache(maxsize=REMEMBERED_MAX)(_hash)
 
 
+def first_open_for_writing(paths: Iterable[bytes]) -> bytes | None:
+    """One of the paths, if this process has its regular file open for writing."""
+    found = {(x.st_dev, x.st_ino): path for path in paths if (x := _stat_opened(path, os.O_PATH)) is not None}
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):
+            opened = os.fstat(descriptor)
+            if stat.S_ISREG(opened.st_mode) and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE:
+                if (path := found.get((opened.st_dev, opened.st_ino))) is not None:
+                    return path
+    return None
+
+
 class Budget:
     """Bounds how much of large files is hashed whole."""
 
@@ -309,8 +321,6 @@ def _has_log(file: File, path: bytes) -> bool:
 
 def status_of(file: File, roots: Roots, is_quick: bool = False) -> Status:
     """With `is_quick`, a file counts as changed if much would have to be read to tell."""
-    if file.kind is Kind.APPENDED:  # in the footprint of saved progress
-        return Status.SAME
     found = [_status_at(file, path, is_quick) for path in roots.candidates(file)]
     if Status.CHANGED in found:
         return Status.CHANGED

@@ -1,4 +1,5 @@
-"""Notices which *holders* a call has changed: the globals of the user's code, closures, and an actor's attributes.
+"""Notices which *holders* a call has changed: the globals of the user's code, closures, variables, and an actor's
+attributes.
 
 Role: shell; it inspects objects, and runs none of their code. It keeps only the identities of objects, so it delays no
 finaliser. A change that is made by a call without files is noticed with the next call that has some.
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import gc
+import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence, Set
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType, NoneType
@@ -22,7 +24,9 @@ OF_ACTOR = "self."
 OBJECTS_MAX = 300
 ITEMS_MAX = 64
 """A larger container is compared by its length."""
-_UNCHANGING = frozenset(("ftray", "logging", "loguru", "pathlib", "pandas", "re", "threading", "typing", "_io", "_abc"))
+_UNCHANGING = frozenset(
+    "ftray logging loguru pathlib pandas re threading concurrent asyncio typing _io _abc".split()  # noqa: SIM905
+)
 """The packages whose objects change only for their own bookkeeping."""
 _OF_PYTHON = frozenset(("__builtins__", "__loader__", "__spec__", "__warningregistry__", "__annotations__"))
 _WITHOUT_PARTS = frozenset((str, bytes, bool, NoneType, ModuleType, BuiltinFunctionType, CodeType, FrameType))
@@ -44,6 +48,9 @@ class Holders:
     def __init__(self) -> None:
         self._modules: dict[str, dict[str, Shape]] = {}
         self._functions: WeakKeyDictionary[FunctionType, dict[str, Shape]] = WeakKeyDictionary()
+        self.assigned: Set[str] = frozenset()
+        """The environment variables that the user's code has set."""
+        self._variables: dict[str, str | None] = {}
         self._module_count = 0
         self._attributes: dict[str, Shape] = {}
         self._instance: Any = None
@@ -82,6 +89,11 @@ class Holders:
             found |= _update(shapes, variables, known)
         for function, shapes in list(self._functions.items()):
             found |= _update(shapes, _variables_of(function), known)
+        if self.assigned and self._variables != (
+            values := {name: os.environ.get(name) for name in list(self.assigned)}
+        ):
+            self._variables = values
+            found |= {("environ", How.MUTATED), ("getenv", How.MUTATED)}
         if (instance := self._instance) is not None:
             attributes = {**(namespace_of(instance) or {"": instance}), "class": type(instance)}
             found |= {(OF_ACTOR + name, how) for name, how in _update(self._attributes, attributes, known)}

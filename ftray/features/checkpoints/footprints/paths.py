@@ -34,6 +34,7 @@ _DOWNLOAD_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "TORCH_HOME")
 _KEY_VARIABLES = (TOKEN_FILE_VARIABLE, "FTRAY_TLS_DIR")
 _OF_JOBS = re.compile(rb"/environments/|/job-files/")
 """The folders in which a node keeps its copies of jobs' files."""
+_TRANSIENT = re.compile(rb"(?<![a-z])(logs?|lock|wandb)(?![a-z])[^/]*(/[^/]*)?$|/(tmp|events\.out)[^/]*$|\.(out|err)$")
 _STANDARD = os.fsencode(STANDARD_FOLDER)
 
 
@@ -101,6 +102,11 @@ class Roots:
         if not _OF_JOBS.search(file.root):
             return [recorded, *moved]
         return [recorded] * (file.kind in OUTPUTS) + (moved or [self.path_of(file.name)])
+
+
+def is_transient(path: bytes) -> bool:
+    """Whether a file that is written bit by bit is named like a log, a lock or a temporary file."""
+    return _TRANSIENT.search(path) is not None
 
 
 def is_bookkeeping(entry: bytes) -> bool:

@@ -44,7 +44,7 @@ class Kind(enum.IntEnum):
     CREATED = 10
     """The names in a folder that the call has created. If it had existed, the call might have cleared it."""
     APPENDED = 11
-    """A file to which the call has only appended. The driver takes it out before it stores the record."""
+    """A file to which the call has only appended. It is not checked, and its stamp is its size."""
 
 
 INPUTS = Kind.INPUT, Kind.DATABASE, Kind.TREE

@@ -7,7 +7,7 @@ in the page cache and the task's timeout is stopped.
 | --- | --- |
 | created, truncated, changed or removed it | as the call leaves it; not at all if it was a temporary file |
 | created it as a folder | by the names that it leaves there |
-| only appended to it | not at all: it is a log |
+| only appended to it | only in the summary, if its lines are gone |
 | read it | by its content. If somebody has changed it meanwhile, it matches nothing |
 | listed it | by its names, apart from those that the call has written |
 | only tested for it | by its type; and a file by its size and time, if the call could see them |
@@ -37,7 +37,7 @@ from ftray.features.checkpoints.footprints.listener import (
     Event,
     Stat,
 )
-from ftray.features.checkpoints.footprints.paths import Roots
+from ftray.features.checkpoints.footprints.paths import Roots, is_transient
 from ftray.features.checkpoints.footprints.records import (
     FILES_MAX,
     FOLDER,
@@ -164,7 +164,16 @@ class TaskFiles:
             for file in files
             if file.name not in own or file.kind in (Kind.OUTPUT, Kind.UPDATED)
         ]
-        return Footprint(tuple(kept), caveats=(USED_NETWORK,) if self.used_network else (), unchecked=self.unchecked)
+        caveats = (USED_NETWORK,) if self.used_network else ()
+        return Footprint(tuple(kept), caveats=caveats, doubt=self._why_truncating(), unchecked=self.unchecked)
+
+    def _why_truncating(self) -> str:
+        """Later calls write to a file that stays open without an event, and the next run's first call truncates it."""
+        written = [x.path for x in list(self.uses.values()) if x.operations & WRITE and not is_transient(x.path)]
+        counted = [path for path in written if not self._roots.is_ignored(path)]
+        if not counted or (path := contents.first_open_for_writing(counted)) is None:
+            return ""
+        return f"its process keeps {os.fsdecode(path)} open, which it has truncated. Give each call a file of its own"
 
     def _examine(self, uses: Iterable[_Use], has_ended: bool) -> tuple[list[File], list[bytes]]:
         """The files for a footprint, and the names that the call has written."""
@@ -224,7 +233,8 @@ class TaskFiles:
         # A call may write a header if it finds no log.
         began_log = operations & APPEND and not operations & (UPDATE | READ) and before is None and not use.is_new
         if began_log or not operations & (_REPLACING | UPDATE | READ):
-            return [self._file(Kind.APPENDED, use)] if has_ended else []
+            state = state_of(path) if has_ended and not is_transient(path) else None
+            return [self._file(Kind.APPENDED, use, stamp=state.size)] if state is not None and state.is_file else []
         state = state_of(path, follows=False)
         files = []
         if state is not None and stat.S_ISLNK(state.stat[0]):

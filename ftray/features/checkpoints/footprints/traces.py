@@ -16,7 +16,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from types import FunctionType
 from typing import Any
@@ -145,6 +145,10 @@ class Tracer:
             self.events.start()
             self._cached.holders.add_loaded_modules()
 
+    def follow_variables(self, assigned: Set[str]) -> None:
+        """`assigned` is a live view of the environment variables that the user's code has set."""
+        self._cached.holders.assigned = assigned
+
     def roots(self) -> Roots:
         runtime = self._runtime
         if self.events is not None:
@@ -268,7 +272,7 @@ class Tracer:
         parts = [outcome, related, Footprint(unchecked=self._unchecked)]
         if (events := self.events) is not None and trace.files is not None:
             for cached in self._cached.footprints(trace):
-                if not trace.inherited.issuperset(cached.files) or not cached.files:
+                if not trace.inherited.issuperset(cached.files) or cached.doubt or not cached.files:
                     trace.inherited.update(() if has_ended else cached.files)
                     parts.insert(0, cached)
             trace.files.add_related(related)

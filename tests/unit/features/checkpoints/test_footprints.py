@@ -71,14 +71,11 @@ def test_the_time_of_a_file_counts_only_if_the_task_has_seen_nothing_else(operat
     assert why_stale(footprint) == "the file data/a is gone"
 
 
-def test_a_temporary_file_does_not_count_and_a_removed_file_does():
+def test_a_log_and_a_temporary_file_do_not_count_and_a_removed_file_does():
     task = task_with((APPEND, "log"), (WRITE, "temporary"), (WRITE, "data/a"))
     Path("log").touch()
     os.unlink("data/a")
-    assert [(file.kind, file.name) for file in task.take(True).files] == [
-        (Kind.APPENDED, b"log"),
-        (Kind.ABSENT, b"data/a"),
-    ]
+    assert [(file.kind, file.name) for file in task.take(True).files] == [(Kind.ABSENT, b"data/a")]
 
 
 def test_the_files_of_a_renamed_folder_are_outputs():
