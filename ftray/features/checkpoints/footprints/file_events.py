@@ -184,10 +184,10 @@ class FileEvents:
 
     # --- imports ------------------------------------------------------------------------------------------------------
 
-    def _find_and_load(self, *arguments: Any) -> Any:
+    def _find_and_load(self, *arguments: Any, **options: Any) -> Any:
         before = self.enter(False)
         try:
-            return self._originals["_find_and_load_unlocked"](*arguments)
+            return self._originals["_find_and_load_unlocked"](*arguments, **options)
         finally:
             self.enter(before)
 
