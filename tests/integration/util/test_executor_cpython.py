@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import importlib
 import unittest
+import weakref
 from typing import Any
 
 import pytest
+from support.processes import wait_until
 
 from ftray.util import FtrayExecutor
 
@@ -36,6 +38,7 @@ NOT_HERE = {
     "test_hang_gh83386": STANDARD_ONLY + "ours: test_a_program_ends_when_all_is_done",
     "test_map_timeout": "it sleeps for 6 s; ours: test_map_gives_up_after_its_timeout",
     "test_duplicate_futures": "it sleeps for 2 s, and tests as_completed alone; ours: test_wait_and_as_completed",
+    "test_free_reference": "it races with the thread that has delivered a result; ours: test_map_keeps_no_result",
     "test_free_reference_yielded_future": "it tests as_completed alone, and collects garbage for 2 s",
     "test_first_exception_one_already_failed": "it sleeps for 2 s; ours: test_wait_and_as_completed",
 }
@@ -76,6 +79,14 @@ except ImportError as error:
     pytest.skip(f"this Python was installed without the tests of concurrent.futures: {error}", allow_module_level=True)
 
 globals().update(CASES)
+
+
+def test_map_keeps_no_result() -> None:
+    with FtrayExecutor(2) as executor:
+        for result in executor.map(set, [()] * 10):
+            reference = weakref.ref(result)
+            del result
+            wait_until(lambda reference=reference: reference() is None, 10, "the result is freed")
 
 
 def test_what_is_left_out_exists() -> None:
