@@ -62,7 +62,7 @@ class _Cache:
         self.named: dict[bytes, dict[File, None]] = {}
         """The files that were named in the arguments of their calls, by the part of their paths that was named."""
         self._first: list[File] | None = None
-        """Those of the first call, while they do not count for all."""
+        """The files of the first call, while they do not count for all."""
 
     def add(self, footprint: Footprint, named: Set[bytes] = frozenset()) -> None:
         if self.footprint.unchecked:
