@@ -28,8 +28,8 @@ from ftray.base import system
 from ftray.base.serialization.reductions import SCALARS
 from ftray.base.wire.user_signals import raised_by_handler, uninterrupted
 from ftray.exceptions import ActorDiedError, FtrayError, GetTimeoutError, SerializationError
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.arrivals import Arrivals
 from ftray.util.pool_values import pack, unpack
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class ActorPool(Generic[V]):
         for index, actor in enumerate(self._idle):
             _check_actor(actor, f"item {index} of the actors")
         self._core = get_core([actor._ftray_ref for actor in self._idle])
-        self._arrivals = Arrivals(self._core)
+        self._arrivals = Arrivals(self._core.objects)
         self._map_end = 0
         """The calls below this index belong to a `map` whose results are being read."""
         self._slots: dict[int, _Slot] = {}

@@ -28,8 +28,8 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from ftray.features.core import Core
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.arrivals import Arrivals
 
 log = logging.getLogger("ftray.util")
 

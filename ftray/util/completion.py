@@ -23,9 +23,9 @@ from ftray.base.wire.user_signals import deferred, raised_by_handler, uninterrup
 from ftray.exceptions import GetTimeoutError
 from ftray.features.core import Core
 from ftray.owner.references.objects import IN_STORE
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.shell.runtime.interrupts import deliver_signals
-from ftray.util.arrivals import Arrivals
 
 if TYPE_CHECKING:
     from ftray.api.calls.typed import Calls, Exactly, Runs
@@ -172,7 +172,7 @@ class Completions(Iterator[R]):
         """References whose results have not been yielded."""
         self._batch: deque[bytes] = deque()
         self._read: dict[bytes, Any] = {}
-        self._arrivals = Arrivals(core, paces_producers=True)
+        self._arrivals = Arrivals(core.objects, paces_producers=True)
 
     @uninterrupted
     def add(self, refs: Sequence[ObjectRef[Any]]) -> None:

@@ -48,11 +48,11 @@ from ftray.base.wire.threads import start_thread
 from ftray.driver.packaging import portable
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.features.core import Core, core_or_none
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.call_sites import call_site
 from ftray.owner.shell.objects.refs import ObjectRef
 from ftray.owner.tasks.dispatch import ClassQueue
 from ftray.owner.tasks.retries import USED_GET
-from ftray.util.arrivals import Arrivals
 from ftray.util.batches import is_plain_function, name_of, timing_key
 from ftray.util.call_engine import CallEngine
 from ftray.util.errors import as_raised, remote_traceback
@@ -164,7 +164,7 @@ class Engine(CallEngine[Call]):
         is_joblibs: bool = False,
     ) -> None:
         """joblib's workers outlive a loop, and do not inherit the globals of modules."""
-        super().__init__(core, Arrivals(core))
+        super().__init__(core, Arrivals(core.objects))
         self.pid = os.getpid()
         self.max_workers = max_workers
         self.queue: deque[Call] = deque()

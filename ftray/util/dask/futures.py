@@ -22,9 +22,9 @@ from ftray.base.ids import TASK_ID_BYTES
 from ftray.base.wire.threads import start_thread
 from ftray.exceptions import TaskCancelledError
 from ftray.owner.references.objects import FAILED
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef, unreported
 from ftray.owner.tasks.states import RACING, SENT
-from ftray.util.arrivals import Arrivals
 from ftray.util.dask.graph import Key, Node
 from ftray.util.dask.scheduler import Run, error_of
 from ftray.util.pool_values import writable
@@ -58,7 +58,7 @@ class Results:
         self._lock = threading.RLock()
         self.entries: dict[Key, Entry] = {}
         self._awaited: dict[bytes, list[tuple[Key, Entry] | _Computation]] = {}
-        self._arrivals = Arrivals(self._core)
+        self._arrivals = Arrivals(self._core.objects)
         self._is_watching = False
         _tables.add(self)
 

@@ -35,8 +35,8 @@ from ftray.base.serialization.reductions import WithReducer
 from ftray.driver.local.core import LocalCore
 from ftray.exceptions import FtrayError, TaskError
 from ftray.owner.references.objects import FAILED
+from ftray.owner.shell.objects.arrivals import Arrivals
 from ftray.owner.shell.objects.refs import ObjectRef
-from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import surrounding_options, task_options
 from ftray.util.dask.callbacks import DaskCallbacks, Hooks, local_hooks, run_around
 from ftray.util.dask.graph import Key, Known, Node, flat_keys, layer_of, nested, order_of, persisted
@@ -224,7 +224,7 @@ class Run:
         self.shard_users = Counter(shard for node in graph.values() if node.shuffle for shard in node.shuffle.inputs())
         self.remotes: dict[tuple[Any, ...], RemoteFunction[Any]] = {}
         self.writes_here = any(node.in_program for node in graph.values())
-        self.arrivals = Arrivals(self.core, paces_producers=self.writes_here)
+        self.arrivals = Arrivals(self.core.objects, paces_producers=self.writes_here)
         self.unwatched: list[bytes] = []
 
     def finish(self, one_by_one: bool) -> None:

@@ -12,14 +12,15 @@ from typing import Any
 from ftray.base import system
 from ftray.base.wire.wakeup import Wakeup
 from ftray.features.core import Core
-from ftray.util.arrivals import Arrivals
+from ftray.owner.shell.objects.arrivals import Arrivals
 
 
 class PoolArrivals(Arrivals):
     """`process` handles the replies that have arrived, and `post` gives work to the pool's thread."""
 
     def __init__(self, core: Core, process: Callable[[], None], post: Callable[[Callable[[], None]], None]) -> None:
-        super().__init__(core)
+        super().__init__(core.objects)
+        self.core = core
         self.has_ended = False
         self._process = process
         self._post = post

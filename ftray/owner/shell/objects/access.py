@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
+from itertools import pairwise
 from pickle import loads
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -68,7 +69,7 @@ from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.runtime.waiting import GetWaiter, Listeners, OutcomeWaiter, Waiter, block
 
 if TYPE_CHECKING:
-    pass
+    from ftray.owner.shell.objects.list_watch import ListWatch
 
 log = logging.getLogger("ftray.worker")
 
@@ -80,6 +81,8 @@ perhaps a restore from disk. With less, `get(..., timeout=0)` would fail for an 
 PAUSE_S = Backoff(0.01, 0.5)
 TRIES_MAX = 12
 """How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
+WATCHED_MIN = 64
+"""A loop of `wait` scans a shorter list in each call."""
 
 
 class ObjectAccess(StoreClient):
@@ -111,6 +114,8 @@ class ObjectAccess(StoreClient):
         """The stored results of durable actors' calls. Like puts, they have no lineage."""
         self._rest = (0, 0, 0)
         """How `is_remainder` recognises a list: its identity, length and last reference."""
+        self._list_watch: ListWatch | None = None
+        """It watches that list. A thread takes it away for the time of its call."""
 
     # --- values arrive -----------------------------------------------------------------------------------------------
 
@@ -833,18 +838,39 @@ class ObjectAccess(StoreClient):
         runtime = self.runtime
         if runtime.inside():
             runtime.check_entry()
-        if num_returns == 1 and (entry := runtime.entries.get(refs[0]._id)) is not None and entry.state is not PENDING:
-            rest = refs[1:]
-            if rest:
-                self._rest = id(rest), len(rest), id(rest[-1])
-            if runtime.features.watches_all:
-                runtime.features.on_wait_ended(False)
-            return [refs[0]], rest
+        is_loop = num_returns == 1 and len(refs) >= WATCHED_MIN and self.is_remainder(refs)
+        refs = refs.copy()  # Other threads of the program may change the list meanwhile.
+        watch, self._list_watch = self._list_watch, None
+        indexes = None
+        try:
+            if num_returns == 1 and (entry := runtime.entries.get(refs[0]._id)) and entry.state is not PENDING:
+                indexes = [0]
+            elif is_loop:
+                from ftray.owner.shell.objects.list_watch import ListWatch  # few processes need it
+
+                watch = watch or ListWatch(self, refs)
+                indexes = watch.wait(refs, timeout_s)
+        finally:
+            if is_loop and indexes is not None:
+                self._list_watch = watch
+            elif watch is not None:
+                watch.close()
+        if indexes is None:
+            indexes = self._wait_once(refs, num_returns, timeout_s)
+        ready = [refs[index] for index in indexes]
+        rest = _without(refs, indexes)
+        self._rest = (id(rest), len(rest), id(rest[-1])) if rest else (0, 0, 0)
+        if runtime.features.watches_all:
+            runtime.features.on_wait_ended(len(ready) < num_returns)
+        return ready, rest
+
+    def _wait_once(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> list[int]:
+        """Returns the indexes of the ready references."""
+        runtime = self.runtime
         with runtime.lock:
             runtime.process_releases()
             ready = self._ready(refs, num_returns)
             if len(ready) < num_returns:
-                refs = refs.copy()  # other threads of the program may change the list meanwhile
                 entries = runtime.entries
                 waiter = Waiter(num_returns - len(ready))
                 pending = [object_id for ref in refs if (object_id := ref._id) in entries]
@@ -854,24 +880,14 @@ class ObjectAccess(StoreClient):
                         self.add_waiter(object_id, entry, waiter)
                 self.watch.begin(waiter, "wait", pending, timeout_s is not None)
             runtime.flush()
-        if len(ready) < num_returns:
-            try:
-                self.block(waiter, timeout_s, pending)
-            finally:
-                self.waits.pop(waiter, None)
-                self.remove_waiter(pending, waiter)
-            ready = self._ready(refs, num_returns)
-        rest = []
-        start = 0
-        for index in ready:
-            rest += refs[start:index]
-            start = index + 1
-        rest += refs[start:]
-        if rest:
-            self._rest = id(rest), len(rest), id(rest[-1])
-        if runtime.features.watches_all:
-            runtime.features.on_wait_ended(len(ready) < num_returns)
-        return [refs[index] for index in ready], rest
+        if len(ready) == num_returns:
+            return ready
+        try:
+            self.block(waiter, timeout_s, pending)
+        finally:
+            self.waits.pop(waiter, None)
+            self.remove_waiter(pending, waiter)
+        return self._ready(refs, num_returns)
 
     def _ready(self, refs: list[Any], most: int) -> list[int]:
         """The indexes of at most `most` ready references."""
@@ -905,8 +921,10 @@ class ObjectAccess(StoreClient):
         entry = self.runtime.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
         if entry is None or entry.state is PENDING:
             return None
+        if len(refs) == 1:  # `wait` also ends the list's watch.
+            return None
         rest = refs[1:]
-        self._rest = (id(rest), known[1] - 1, known[2]) if rest else (0, 0, 0)
+        self._rest = id(rest), known[1] - 1, known[2]
         return [first], rest
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None:
@@ -964,6 +982,17 @@ class ObjectAccess(StoreClient):
             return ObjectRef(object_id, self)
 
         return load
+
+
+def _without(items: list[T], indexes: list[int]) -> list[T]:
+    """The other items. It may change the list, which saves a copy."""
+    if len(indexes) == 1:
+        del items[indexes[0]]
+        return items
+    rest: list[T] = []
+    for before, after in pairwise((-1, *indexes, len(items))):
+        rest += items[before + 1 : after]
+    return rest
 
 
 def _fetch_timeout(error: UnreadableError) -> GetTimeoutError:

@@ -61,7 +61,7 @@ _PICKLING_MODULES = ("copyreg", "cloudpickle")
 _DIAGNOSTICS_MODULE = "ftray.base.serialization.diagnostics"
 RUNTIME_MODULES = (
     "ftray.owner.", "ftray.worker.", "ftray.gcs.", "ftray.base.wire.", "ftray.base.serialization.",
-    "ftray.features.durable.", "ftray.features.succession.", "ftray.raylet.memory.", "ftray.util.arrivals",
+    "ftray.features.durable.", "ftray.features.succession.", "ftray.raylet.memory.",
     "ftray.util.call_engine", "ftray.util.multiprocessing.engine", "ftray.util.multiprocessing.waiting",
     "ftray.api.task_function", "ftray.api.actor_handles", "ftray.api.generators", "ftray.operations.client.program.",
 )  # fmt: skip

@@ -1,6 +1,6 @@
 """Collects objects in the order in which they become ready, for one or more consumers.
 
-Role: shell, shared by `completion`, `actor_pool` and `multiprocessing`. An `Arrivals` registers as a waiter on the
+Role: shell, shared by loops of `wait`, and iterators and pools in `util`. An `Arrivals` registers as a waiter on the
 entries of pending objects and collects their ids, at a cost independent of the number pending. An idle consumer waits
 by reading the sockets, like any thread in `get`.
 
@@ -20,7 +20,7 @@ from ftray.owner.references.objects import PENDING
 from ftray.owner.shell.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.features.core import Core
+    from ftray.owner.shell.objects.access import ObjectAccess
 
 _closed: deque[Arrivals] = deque()
 """Closed instances that are still registered on entries."""
@@ -29,9 +29,9 @@ _closed: deque[Arrivals] = deque()
 class Arrivals:
     """A queue of ready objects. `arrived` holds the ids that are ready and not yet consumed."""
 
-    def __init__(self, core: Core, paces_producers: bool = False) -> None:
+    def __init__(self, objects: ObjectAccess, paces_producers: bool = False) -> None:
         self._paces_producers = paces_producers
-        self.core = core
+        self.objects = objects
         self.arrived: deque[bytes] = deque()
         self.pending: dict[bytes, None] = {}
         self.waiters: list[Waiter] = []
@@ -57,13 +57,13 @@ class Arrivals:
 
     def add(self, object_ids: Iterable[bytes]) -> None:
         """Watches objects. Those already ready arrive immediately, in this order. Add each id only once."""
-        core = self.core
-        with core.runtime.lock:
-            core.runtime.process_releases()
+        objects = self.objects
+        with objects.runtime.lock:
+            objects.runtime.process_releases()
             if _closed:
-                _remove_waiters(core)
-            entries = core.runtime.entries
-            hang = core.objects.add_waiter
+                _remove_waiters(objects)
+            entries = objects.runtime.entries
+            hang = objects.add_waiter
             for object_id in object_ids:
                 self.pending[object_id] = None
                 entry = entries.get(object_id)
@@ -71,7 +71,7 @@ class Arrivals:
                     self.ready(object_id, entry)
                 else:
                     hang(object_id, entry, self)
-            core.runtime.flush()
+            objects.runtime.flush()
 
     def wait(self, timeout_s: float | None, unless: Callable[[], bool] | None = None, explains: bool = False) -> bool:
         """Waits for an arrival (returns True), a `wake`, or the timeout.
@@ -81,39 +81,39 @@ class Arrivals:
         """
         if self.arrived:
             return True
-        core = self.core
+        objects = self.objects
         waiter = Waiter(1)
-        with core.runtime.lock:
-            core.runtime.process_releases()
+        with objects.runtime.lock:
+            objects.runtime.process_releases()
             if self.arrived or (unless is not None and unless()):
                 return bool(self.arrived)
             self.waiters.append(waiter)
             may_end = timeout_s is not None or unless is not None
             report_after_s = timeout_s if explains and timeout_s else 0.0
-            core.objects.watch.begin(waiter, "wait", self.pending, may_end, report_after_s)
-            core.runtime.flush()
+            objects.watch.begin(waiter, "wait", self.pending, may_end, report_after_s)
+            objects.runtime.flush()
         try:
-            core.objects.block(waiter, timeout_s, self.pending)
+            objects.block(waiter, timeout_s, self.pending)
         finally:
-            with core.runtime.lock:
+            with objects.runtime.lock:
                 self.waiters.remove(waiter)
-                del core.objects.waits[waiter]
+                del objects.waits[waiter]
         return bool(self.arrived)
 
     def close(self) -> None:
         """Stops watching all objects. Safe from any thread, including finalizers."""
         if self.pending:
             _closed.append(self)
-            core = self.core
-            if not core.runtime.inside() and core.runtime.lock.acquire(blocking=False):
+            objects = self.objects
+            if not objects.runtime.inside() and objects.runtime.lock.acquire(blocking=False):
                 try:
-                    _remove_waiters(core)
+                    _remove_waiters(objects)
                 finally:
-                    core.runtime.lock.release()
+                    objects.runtime.lock.release()
         self.arrived.clear()
 
 
-def _remove_waiters(core: Core) -> None:
+def _remove_waiters(objects: ObjectAccess) -> None:
     """Unregisters closed instances. Call with the lock held."""
     while _closed:
         try:
@@ -122,7 +122,7 @@ def _remove_waiters(core: Core) -> None:
             break
         pending, arrivals.pending = arrivals.pending, {}
         for object_id in pending:
-            entry = arrivals.core.runtime.entries.get(object_id)
+            entry = arrivals.objects.runtime.entries.get(object_id)
             waiters: Any = entry.waiters if entry is not None else None
             if waiters is not None and arrivals in waiters:
                 waiters.remove(arrivals)
