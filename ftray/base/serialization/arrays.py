@@ -32,6 +32,7 @@ _COPY_OVERHEAD_BYTES = bytes.__basicsize__ + 8
 """What a `bytes` object takes beyond its contents, with the header that `malloc` adds."""
 _PADDING = bytes(2 * _ALIGNED)
 _SHIFTED_BYTES_MAX = 8_192
+_COPIED_BYTES_MAX = 16 << 20
 _pickle_bytes = Struct("<8xQ").unpack_from
 
 
@@ -73,8 +74,14 @@ def _buffer_start(data: bytes | memoryview) -> int:
 
 
 def aligned(data: bytes | bytearray) -> memoryview:
-    """A read-only copy whose address is a multiple of 64. That of a `bytes` object is only a multiple of 16."""
+    """A read-only view whose address is a multiple of 64. That of a `bytes` object is only a multiple of 16, so this is
+    a copy, unless the data is large and happens to be aligned."""
     size = len(data)
+    if size > _COPIED_BYTES_MAX:
+        from ftray.base.serialization.memory import is_aligned  # It imports ctypes.
+
+        if is_aligned(data):
+            return memoryview(data).toreadonly()
     memory = _ZERO * (size + _ALIGNED)
     offset = -memory.buffer_info()[0] % _ALIGNED
     view = memoryview(memory)[offset : offset + size]

@@ -446,6 +446,7 @@ class ArgsPayload(msgspec.Struct, eq=False, gc=False):
     """Arguments too large for the payload, which has None in their place."""
 
 
+MEMO_COPIES_MAX = 32
 EMPTY_ARGS = ArgsPayload((), Serialized(b"", (), (), 0))
 """A call without arguments: no bytes."""
 
@@ -537,6 +538,8 @@ def _serialize_separately(
 
     The consecutive pickles form one: each ends with POP instead of STOP, so objects shared by small arguments stay
     shared. A large one is cut off and dropped from the memo. It keeps the small ones before it, which it may refer to.
+    That takes a copy of the memo before each argument. So beyond the first `MEMO_COPIES_MAX`, a large one takes the
+    small ones since the last copy along, and the whole has them again.
     """
     buffers: list[PickleBuffer] = []
     refs: dict[Any, None] = {}
@@ -547,12 +550,13 @@ def _serialize_separately(
     is_alone = len(positional) == 1 and not named  # Then a small argument needs only one pickle.
     outer, context.refs = context.refs, refs
     try:
-        for places, place in unknown:
+        for number, (places, place) in enumerate(unknown):
             buffers_before = len(buffers)
-            refs_before = len(refs)
-            if begin:
-                before = before or pickle.Pickler(file)
-                before.memo = pickler.memo  # the C pickler copies another's memo quickly
+            if number < MEMO_COPIES_MAX:
+                kept = begin, buffers_before, len(refs)
+                if begin:
+                    before = before or pickle.Pickler(file)
+                    before.memo = pickler.memo  # the C pickler copies another's memo quickly
             pickler.dump(tuple(positional) if is_alone else places[place])
             end = file.tell()
             size = end - begin
@@ -571,6 +575,7 @@ def _serialize_separately(
                 pickler.dump(places[place])  # writes only a memo reference into the whole
             large.append((place, with_buffers(_finish(file, pickler), buffers, list(refs))))
             places[place] = None
+            begin, buffers_before, refs_before = kept
             file.seek(begin)
             file.truncate()
             if begin:

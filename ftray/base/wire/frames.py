@@ -10,7 +10,7 @@ checksum per frame (loopback and unix sockets do not flip bits; stored and trans
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from struct import Struct
 
 from ftray.exceptions import ProtocolError
@@ -26,11 +26,13 @@ def encode_frame(header: bytes, payload_bytes: int) -> bytes:
 
 
 class FrameDecoder:
-    """Splits a stream into `(header, payload)` frames. `feed` raises ProtocolError for a length over the limit."""
+    """Splits a stream into `(header, payload)` frames. `feed` raises ProtocolError for a length over the limit.
+    `allocate` makes the buffer for a large payload."""
 
-    __slots__ = ("_buffer", "_filled", "_header", "_large", "_payload_len", "frame_bytes_max")
+    __slots__ = ("_allocate", "_buffer", "_filled", "_header", "_large", "_payload_len", "frame_bytes_max")
 
-    def __init__(self, frame_bytes_max: int) -> None:
+    def __init__(self, frame_bytes_max: int, allocate: Callable[[int], bytearray] = bytearray) -> None:
+        self._allocate = allocate
         self.frame_bytes_max = frame_bytes_max
         self._buffer = b""
         self._large: bytearray | None = None
@@ -97,7 +99,7 @@ class FrameDecoder:
 
     def _collect(self, header: bytes | None, size: int, begun: bytes = b"") -> None:
         self._header = header
-        self._large = bytearray(size)
+        self._large = self._allocate(size)
         self._filled = len(begun)
         self._large[: self._filled] = begun
 

@@ -21,7 +21,8 @@ import heapq
 import logging
 import select
 import socket
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -67,6 +68,9 @@ _BACKPRESSURED_ROLES = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
 """Roles whose links are never closed for a large output backlog."""
 RECEIVE_BYTES = 65536
 """Below malloc's mmap threshold: a larger buffer costs page faults on each receive."""
+COPIED_BYTES_MAX = 1 << 20
+"""Parts that are larger together are copied into the output only as the socket takes them."""
+ALIGNED_BYTES_MIN = 16 << 20
 REST_READS_MAX = 64
 TLS_WARNING_PAUSE_MS = 60_000
 VIEWER_FRAME_BYTES_MAX = 16 << 20
@@ -86,6 +90,15 @@ def wake(lock: system.Lock) -> None:
         lock.release()
     except RuntimeError:
         pass  # It has been woken already.
+
+
+def _payload_buffer(size_bytes: int) -> bytearray:
+    """A very large one is aligned, so that the arrays in it need no copy."""
+    if size_bytes < ALIGNED_BYTES_MIN:
+        return bytearray(size_bytes)
+    from ftray.base.serialization.memory import aligned_bytearray  # It imports ctypes.
+
+    return aligned_bytearray(size_bytes)
 
 
 class Errand(Protocol):
@@ -114,7 +127,7 @@ class Link:
     __slots__ = (
         "accept_handler", "closed", "decoder", "dirty", "endpoint", "error", "fd", "handler", "handshake",
         "incoming", "on_drained", "on_failed", "on_open", "out", "peer", "process", "python_minor", "reached",
-        "reactor", "refused", "role", "sock", "tag", "watchdog", "writing", "token", "is_viewer",
+        "reactor", "refused", "role", "sock", "tag", "watchdog", "writing", "token", "is_viewer", "ahead",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: system.Socket | None, handler: Handler | None, role: int) -> None:
@@ -152,8 +165,10 @@ class Link:
         self.accept_handler: Callable[[Link], Handler | None] | None = None
         self.watchdog: Timer | None = None
         """Ends a handshake that takes too long."""
-        self.decoder = FrameDecoder(reactor.config.frame_bytes_max)
+        self.decoder = FrameDecoder(reactor.config.frame_bytes_max, _payload_buffer)
         self.out = bytearray()
+        self.ahead: deque[Any] = deque()
+        """What `write_parts` has queued before `out`, which is not empty meanwhile. The first is a bytearray."""
         self.dirty = False
         self.writing = False
         self.closed = False
@@ -172,6 +187,25 @@ class Link:
             self.dirty = True
             self.reactor.dirty.append(self)
 
+    def write_parts(self, parts: Sequence[bytes]) -> None:
+        """Queues the parts of a frame, which must not change any more. The caller has the link flushed."""
+        if sum(map(len, parts)) <= COPIED_BYTES_MAX:
+            self.out += b"".join(parts)
+            return
+        self.ahead.append(self.out.copy())
+        for part in map(memoryview, parts):
+            self.ahead += (part[at : at + COPIED_BYTES_MAX] for at in range(0, len(part), COPIED_BYTES_MAX))
+        self.out[:] = self.ahead.pop()
+
+    def _next_output(self) -> bytearray:
+        ahead = self.ahead
+        front: bytearray = ahead.popleft()
+        while ahead and len(front) < COPIED_BYTES_MAX:
+            front += ahead.popleft()
+        if front:
+            ahead.appendleft(front)
+        return front or self.out
+
     def flush(self) -> None:
         """Writes as much as the socket takes; the rest waits until it is writable."""
         self.dirty = False
@@ -181,17 +215,20 @@ class Link:
         if self.writing or self.handshake is not None:
             self._check_backlog()  # a peer that reads nothing at all never makes the socket writable
             return
+        if self.ahead:
+            out = self._next_output()
         try:
             sent = self.sock.send(out)
         except BlockingIOError:
             sent = 0
         except (BrokenPipeError, ConnectionResetError):
-            out.clear()  # The peer's last messages may be unread: the link closes when reading reaches their end.
+            self.out.clear()  # The peer's last messages may be unread: the link closes when reading reaches their end.
+            self.ahead.clear()
             return
         except OSError as error:
             self.reactor.drop(self, f"write failed: {error}")
             return
-        if sent == len(out):
+        if sent == len(out) and out is self.out:
             out.clear()
             return
         del out[:sent]
@@ -783,6 +820,7 @@ class Reactor:
             link.watchdog = None
         self._close_socket(link)
         link.out.clear()
+        link.ahead.clear()
         handler, link.handler = link.handler, None
         if handler is not None:
             link.error = error

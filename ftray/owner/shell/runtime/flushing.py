@@ -35,7 +35,7 @@ def flush_links(
     while True:
         with reactor.lock:
             reactor.flush_dirty()
-            queued = sum(len(link.out) for link in links() if link.handshake is None)
+            queued = sum(len(link.out) + sum(map(len, link.ahead)) for link in links() if link.handshake is None)
         now_ms = reactor.now_ms()
         if queued < least:
             least = queued

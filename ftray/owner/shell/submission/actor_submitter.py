@@ -337,7 +337,7 @@ class ActorSubmitter:
         out = link.out
         first = not calls.inflight
         more = False
-        while len(out) < self._out_bytes_max:
+        while len(out) < self._out_bytes_max and not link.ahead:
             task = calls.take()
             if task is None:
                 break
@@ -352,7 +352,10 @@ class ActorSubmitter:
                     if resolver.wait(task, self._on_resolved):
                         calls.requeue(task)
                     continue
-            out += task.frame if task.attempt == 0 and task.frame else resolver.frame(task)
+            if task.attempt == 0 and task.frame:
+                out += task.frame
+            else:
+                link.write_parts(resolver.frame(task))
             more = True
         if calls.cut_off:
             self._cut_off.review(calls)

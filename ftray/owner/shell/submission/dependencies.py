@@ -203,17 +203,16 @@ class DependencyResolver:
         features = self._runtime.features
         return self.has_lost_argument(task) or (any(features.interests) and features.delays_task(task))
 
-    def frame(self, task: TaskRecord) -> bytes:
-        """The push frame of a task whose dependencies are ready. Small values are inlined."""
-        if task.frame and task.attempt == 0:
-            return task.frame
+    def frame(self, task: TaskRecord) -> list[bytes]:
+        """The push frame of a task whose dependencies are ready, in parts. Small values are inlined. The first part has
+        at least the header. A first attempt that was encoded at submission has `task.frame` instead."""
         task.pushed = True
         if task.attempt:
             if not task.rerun:
                 recorder.count(RETRIES)
             self._runtime.features.on_task_changed(task.task_id)
         if task.frame:
-            return self._frame_of_retry(task)
+            return [self._frame_of_retry(task)]
         if self._uses.tasks:
             self._uses.on_sent(task)
         deps: list[Dependency] = []
@@ -239,9 +238,10 @@ class DependencyResolver:
                 deps.append(Dependency(position, object_id, owner, endpoint, value))
             if data:
                 parts.append(data)
-        payload = b"".join(parts)
-        if len(payload) > self._runtime.config.frame_bytes_max:
-            deps, payload = self._oversized_arguments(task, len(payload))
+        if (size := sum(map(len, parts))) > self._runtime.config.frame_bytes_max:
+            deps, payload = self._oversized_arguments(task, size)
+            parts = [payload]
+            size = len(payload)
         options = task.options
         push: Any
         if task.actor is not None:
@@ -282,7 +282,7 @@ class DependencyResolver:
         if task.rerun:
             push.envelopes = self._recovery.envelopes_for(task) or None
         header = encode(push)
-        return PREFIX.pack(len(header), len(payload)) + header + payload
+        return [PREFIX.pack(len(header), size) + header, *parts]
 
     def _frame_of_retry(self, task: TaskRecord) -> bytes:
         """Adapts the frame that was encoded at submission to a later attempt."""

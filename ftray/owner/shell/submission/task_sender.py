@@ -101,8 +101,13 @@ class TaskSender:
         if self._features.watches_all:
             self._features.on_task_pushed(task, lease)
         out = link.out
-        frame = task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
-        out += frame if task.cls is lease.cls else _with_resources(frame, task, lease)
+        if task.attempt == 0 and task.frame:
+            out += task.frame if task.cls is lease.cls else _with_resources(task.frame, task, lease)
+        else:
+            parts = self._resolver.frame(task)
+            if task.cls is not lease.cls:
+                parts[0] = _with_resources(parts[0], task, lease)
+            link.write_parts(parts)
         if len(lease.inflight) == 1 or len(out) > FLUSH_BYTES:
             if task.solo and task.options.timeout_s:
                 self._timeouts.on_pushed(lease, task)

@@ -18,6 +18,7 @@ from ftray.base.wire.messages import (
     LeaseGranted,
     encode,
 )
+from ftray.base.wire.reactor import COPIED_BYTES_MAX
 from ftray.base.wire.task_messages import PushTask, UntimedPush
 from ftray.owner.references.objects import location_of
 from ftray.owner.references.table import Entry
@@ -74,7 +75,7 @@ class TaskSubmitter:
             runtime.check_entry()
         entries = runtime.entries
         task_id = task.task_id
-        if not (task.deps or task.slices):
+        if not (task.deps or task.slices) and len(payload) <= COPIED_BYTES_MAX:
             function_id = task.function.function_id
             fields = task.options.push_fields
             push: UntimedPush

@@ -395,6 +395,19 @@ def test_an_object_shared_by_small_arguments_stays_shared_beside_large_ones() ->
     assert positional[0].x is positional[4].x
 
 
+@pytest.mark.parametrize("large_at", [(), (0, 70), (31, 32, 33), (40, 60, 99)])
+def test_large_arguments_are_parted_from_many_small_ones(large_at: tuple[int, ...]) -> None:
+    shared = [1]
+    args = [Holder(x=shared, array=np.full(500 if n in large_at else 2, n)) for n in range(100)]
+    packed = serialize_args(tuple(args), {}, Ref, 1000)
+    loaded, _ = deserialize_args(packed.payload.to_bytes())
+    assert len({id(each.x) for each in loaded if each is not None}) == 1
+    assert tuple(place for place, _ in packed.large) == large_at
+    for place, apart in packed.large:
+        loaded[place] = deserialize(apart.to_bytes())
+    assert [(each.x, each.array.tolist()) for each in loaded] == [(shared, each.array.tolist()) for each in args]
+
+
 def test_ten_thousand_dependencies() -> None:
     packed = serialize_args(tuple(Ref(i) for i in range(10_000)), {}, Ref)
     assert len(packed.deps) == 10_000

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from support.wire_hosts import CLUSTER, Clock, RawPeer, Recorder, install_clock, make_reactor, settle
 
+from ftray.base.serialization.arrays import aligned
 from ftray.base.wire.frames import PREFIX, encode_frame
 from ftray.base.wire.handshake import (
     CHALLENGE,
@@ -26,7 +27,7 @@ from ftray.base.wire.handshake import (
     ClientHandshake,
 )
 from ftray.base.wire.messages import JobEnded, Message, WorkerBlocked, encode
-from ftray.base.wire.reactor import ACCEPT_PAUSE_MS, Link, Reactor, parse_endpoint
+from ftray.base.wire.reactor import ACCEPT_PAUSE_MS, ALIGNED_BYTES_MIN, COPIED_BYTES_MAX, Link, Reactor, parse_endpoint
 from ftray.exceptions import AuthenticationError, ProtocolVersionError
 from ftray.owner.shell.runtime.flushing import flush_links
 
@@ -112,6 +113,26 @@ def test_messages_and_payloads_arrive_in_order_both_ways(world: World, kind: str
     assert list(zip(user.messages, user.payloads)) == sent
     assert list(zip(service.messages, service.payloads)) == sent
     assert service.links[0].role == ROLE_PEER and service.links[0].incoming
+
+
+def test_large_frames_in_parts_keep_their_order_and_are_copied_only_as_they_are_sent(world: World) -> None:
+    rng = random.Random(0)
+    service = Recorder()
+    link = world.client.connect(world.server.listen(f"unix:{world.path}/other", service.accept), ROLE_PEER, Recorder())
+    sent = []
+    for sizes in [80_000] * 30, [5], [0, 3 * COPIED_BYTES_MAX, 0], [ALIGNED_BYTES_MIN, 1]:
+        parts = list(map(rng.randbytes, sizes))
+        link.write_parts([encode_frame(encode(WorkerBlocked()), sum(sizes)), *parts])
+        link.send(WorkerBlocked(), b"between")
+        sent += [b"".join(parts), b"between"]
+        assert len(link.out) < 2 * COPIED_BYTES_MAX
+    while len(service.payloads) < len(sent):
+        assert select.select([world.client.fileno(), world.server.fileno()], [], [], 10)[0]
+        world.client.poll(0)
+        world.server.poll(0)
+    assert service.payloads == sent
+    assert not link.out and not link.ahead
+    assert aligned(service.payloads[-2]).obj is service.payloads[-2]
 
 
 def test_closing_a_reactor_closes_the_sockets_that_it_took_over() -> None:
