@@ -17,8 +17,8 @@ from ftray.base import system
 from ftray.base.ids import value_id_of
 from ftray.base.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.base.serialization.errors import load_task_error
-from ftray.base.serialization.pointers import Slice, is_pointer, owner_in, slice_in
-from ftray.base.wire.messages import ERROR, IN_STORE, INLINE
+from ftray.base.serialization.pointers import Slice, is_pointer, owner_in, place_in, slice_in
+from ftray.base.wire.messages import ERROR, IN_STORE, INLINE, Dependency
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.worker.execution.receiver import Item
@@ -100,19 +100,20 @@ class ArgumentLoader:
             args, kwargs = deserialize_args(data)
         stored: list[tuple[int | str, bytes]] = []
         slices: list[tuple[int | str, Slice]] = []
+        containers: dict[bytes, Dependency] = {}
         pointers: list[tuple[int | str, tuple[bytes, Any]]] = []
         for dep in message.deps:
             value: Any = dep.value
             if value.kind == INLINE:
                 data = payload[offset : offset + value.size]
                 offset += value.size
+                if dep.container is not None:
+                    containers[dep.object_id] = dep
+                    slices.append((dep.position, Slice(dep.object_id, *place_in(data))))
+                    continue
                 if data.find(b"ftray") >= 0:  # it may contain references, which this one covers
                     with runtime.lock:
                         runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
-                        if dep.container is not None:
-                            objects.take_value(dep.object_id, dep.container, b"")
-                            slices.append((dep.position, slice_in(data)))
-                            continue
                     if is_pointer(data):
                         pointers.append((dep.position, (dep.object_id, data)))
                         continue
@@ -139,7 +140,7 @@ class ArgumentLoader:
                     ids = [x for _, x in stored]
                     _fill(args, kwargs, stored, objects.load_stored(ids, call=message, patient=wait))
                 if slices:
-                    _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
+                    _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], containers, token, wait))
                 if pointers:
                     values = objects.load_pointers([x for _, x in pointers], None, patient=wait or not is_call)
                     _fill(args, kwargs, pointers, values)

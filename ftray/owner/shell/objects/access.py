@@ -26,6 +26,7 @@ from ftray.base.serialization.errors import load_task_error
 from ftray.base.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.base.wire import values as kinds
 from ftray.base.wire.messages import (
+    Dependency,
     ObjectsLost,
     PeerHello,
     PushActorTask,
@@ -46,7 +47,7 @@ from ftray.exceptions import (
     TaskError,
 )
 from ftray.owner.references.objects import FAILED, IN_STORE, INLINE, PENDING, Location
-from ftray.owner.references.table import REGISTERED, Entry
+from ftray.owner.references.table import REGISTERED, Entry, Token
 from ftray.owner.shell.objects.call_sites import note_site
 from ftray.owner.shell.objects.error_reports import ErrorReports
 from ftray.owner.shell.objects.refs import ObjectRef
@@ -70,6 +71,7 @@ from ftray.owner.shell.runtime.waiting import GetWaiter, Listeners, OutcomeWaite
 
 if TYPE_CHECKING:
     from ftray.owner.shell.objects.list_watch import ListWatch
+    from ftray.owner.shell.objects.slices import SliceRead
 
 log = logging.getLogger("ftray.worker")
 
@@ -634,24 +636,6 @@ class ObjectAccess(StoreClient):
             """After a rollback the returns may be no slices, and then nothing holds their container."""
             return self.uses.rollbacks != rollbacks and all(x in self.runtime.entries for x, _ in pointers)
 
-        return self._read_slices(slices, timeout_s, patient, are_replaced)
-
-    def _keeps_container(self, object_id: bytes, container_id: bytes) -> bool:
-        """Whether a return of this owner holds the container. A further reference would prevent its trimming."""
-        entry = self.runtime.entries.get(object_id)
-        return entry is not None and entry.owner is None and container_id in (entry.contains or ())
-
-    def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
-        """As `load_stored`. The caller holds the containers. Slices have no references."""
-        return _load_slices(self._read_slices(slices, timeout_s, patient, lambda: False))
-
-    def _read_slices(
-        self, slices: list[Slice], timeout_s: float | None, patient: bool, are_replaced: Callable[[], bool]
-    ) -> list[bytes]:
-        from ftray.owner.shell.objects.slices import SliceRead  # few processes need it
-
-        read = SliceRead(self, self._raylet, slices)
-
         def attempt(left_s: float | None) -> list[bytes]:
             try:
                 return [] if are_replaced() else read.attempt(left_s)
@@ -660,6 +644,49 @@ class ObjectAccess(StoreClient):
                     return []
                 raise
 
+        read = self._slice_read(slices, {})
+        return self._until_read(attempt, timeout_s, patient)
+
+    def _keeps_container(self, object_id: bytes, container_id: bytes) -> bool:
+        """Whether a return of this owner holds the container. A further reference would prevent its trimming."""
+        entry = self.runtime.entries.get(object_id)
+        return entry is not None and entry.owner is None and container_id in (entry.contains or ())
+
+    def load_slices(
+        self, slices: list[Slice], containers: dict[bytes, Dependency], token: Token, patient: bool
+    ) -> list[Any]:
+        """Loads arguments of the running task `token`, as `load_stored` does. Slices have no references.
+
+        The submitter holds the `containers` and has located them. A shuffle has one for each slice, so they get entries
+        here only if this process knows one already, or if one has to be recovered.
+        """
+        read = self._slice_read(slices, containers)
+
+        def add_entries() -> None:
+            with self.runtime.lock:
+                for object_id, dep in containers.items():
+                    assert dep.container is not None
+                    self.runtime.table.note_task_ref(token, object_id, dep.owner, dep.endpoint)
+                    self.take_value(object_id, dep.container, b"")
+            containers.clear()
+
+        def attempt(left_s: float | None) -> list[bytes]:
+            try:
+                return read.attempt(left_s)
+            except UnreadableError:
+                add_entries()
+                raise
+
+        if any(map(self.runtime.entries.__contains__, containers)):
+            add_entries()
+        return _load_slices(self._until_read(attempt, None, patient))
+
+    def _slice_read(self, slices: list[Slice], located: Mapping[bytes, Dependency]) -> SliceRead:
+        from ftray.owner.shell.objects.slices import SliceRead  # few processes need it
+
+        return SliceRead(self, self._raylet, slices, located)
+
+    def _until_read(self, attempt: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T:
         found = None
         while found is None:
             found = self._with_recovery(attempt, timeout_s, patient)

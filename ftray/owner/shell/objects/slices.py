@@ -8,14 +8,15 @@ stored object.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.base import system
-from ftray.base.ids import OBJECT_ID_BYTES, object_id_of
+from ftray.base.ids import OBJECT_ID_BYTES, object_id_of, value_id_of
 from ftray.base.serialization.pointers import Slice
 from ftray.base.wire import store_messages as m
+from ftray.base.wire.values import Dependency
 from ftray.exceptions import GetTimeoutError, ObjectLostError
 from ftray.owner.references.objects import FAILED, location_of
 from ftray.owner.shell.objects.store_client import UnreadableError
@@ -35,9 +36,12 @@ Wanted = dict[bytes, tuple[int, ...]]
 
 
 class SliceRead:
-    """One read of several slices. The caller holds their containers."""
+    """One read of several slices. The caller holds their containers, except those that it has `located`."""
 
-    def __init__(self, objects: ObjectAccess, raylet: RayletClient, slices: Sequence[Slice]) -> None:
+    def __init__(
+        self, objects: ObjectAccess, raylet: RayletClient, slices: Sequence[Slice], located: Mapping[bytes, Dependency]
+    ) -> None:
+        self._located = located
         self._objects = objects
         self._runtime = objects.runtime
         self._raylet = raylet
@@ -80,14 +84,15 @@ class SliceRead:
         for each in self._slices:
             if each[:2] in self._found:
                 continue
-            entry = entries[each.container_id]
-            if (location := location_of(entry)) is not None:
-                named = each._replace(container_id=location.value_id(each.container_id)) if location.attempt else each
+            container_id = each.container_id
+            dep = self._located.get(container_id)
+            if (location := dep.container if dep else location_of(entries[container_id])) is not None:
+                named = each._replace(container_id=value_id_of(container_id, n)) if (n := location.attempt) else each
                 by_node.setdefault(location.node_id, []).append(named)
-            elif entry.state is FAILED:
-                raise self._objects.error_of(entry)
+            elif entries[container_id].state is FAILED:
+                raise self._objects.error_of(entries[container_id])
             else:
-                self._on_lost({each.container_id: "it is being recovered"}, m.UNREACHABLE)
+                self._on_lost({container_id: "it is being recovered"}, m.UNREACHABLE)
         return by_node
 
     def _read_here(self, wanted: Wanted, deadline_s: float | None) -> None:
