@@ -47,7 +47,6 @@ class OwnerState:
         dispatcher.pipeline_work_us = config.pipeline_work_ms * 1000.0
         dispatcher.tick_us = config.recall_after_ms * 1000.0
         dispatcher.backpressure.stall_after_ms = config.stall_after_ms
-        dispatcher.backpressure.spill_threshold_percent = config.spill_threshold_percent
         self.policy.throttles = bool(config.throttle_producers)
         self.policy.order.enabled = bool(config.reorder_tasks)
         if self.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.

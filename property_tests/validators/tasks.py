@@ -61,8 +61,8 @@ def _places(
         yield from ((task, SENT, "flight on a lease") for task in lease.inflight.values())
     for cls in dispatcher.by_id.values():
         yield from ((task, QUEUED, "the queue of its class") for task in _tasks_in(cls))
-    for waiting in dispatcher.backpressure.held:
-        yield from ((task, THROTTLED, "the throttled tasks of its pipeline") for task in _tasks_in(waiting))
+    for waiting in dispatcher.backpressure.lines.values():
+        yield from ((task, THROTTLED, "the throttled tasks of its line") for task in _tasks_in(waiting))
     yield from ((race.task, RACING, "a race") for race in races.values())
     for calls in actors:
         yield from ((task, SENT, "flight at its actor") for task in calls.inflight.values())

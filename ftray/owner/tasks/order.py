@@ -15,7 +15,8 @@ Rules:
 - While a program keeps submitting, a task that later tiers overtake goes first after a stall (`holds.py`).
 
 With or without pressure, *urgent* tasks go before all tiers, oldest first. They are those that have run before and
-must run again, and those for which other processes' workers block, with their unstarted inputs.
+must run again, and those for which other processes' workers block, with their unstarted inputs. When queued tasks
+lose their arguments, the older ones in the queues become urgent with them, so that all keep their order.
 
 Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
 results will be large).
@@ -164,6 +165,19 @@ class TaskOrder:
                 ahead += [
                     x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:TASK_ID_BYTES])) is not None
                 ]
+
+    def on_arguments_lost(self, tasks: list[TaskRecord]) -> None:
+        """These tasks have left their queues to wait for reconstructions."""
+        left = set(tasks)
+        for task in self._dispatcher.tasks.by_id.values():
+            if not left:
+                break
+            if task.deps and task.state is QUEUED and task.tier not in URGENT_TIERS:
+                make_urgent(task)
+                self._dispatcher.promote(task, task.tier)
+            left.discard(task)
+        for task in tasks:
+            make_urgent(task)
 
     def forget_idle_classes(self) -> None:
         if self._overtaken:

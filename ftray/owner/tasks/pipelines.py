@@ -1,11 +1,13 @@
-"""Finds the consumer at which a task's results end up, and keeps one account for each consumer.
+"""Finds the consumers at which a task's results end up, and keeps one account for each consumer.
 
 Role: pure, a part of the owner's policy (`policy.py`). A *pipeline* is all the work that leads to one consumer: an
-actor, the function at the end of a chain of tasks, or the program that reads one function's results. The chain is found
-through the waiters of pending results, so submitting a task records nothing for it.
+actor, the function at the end of a chain of tasks, or the program that reads one function's results. A task is in the
+pipelines of all its consumers. They are found through the waiters of pending results, so submitting a task records
+nothing for it.
 
-A *reader* is a task or actor call that has all its arguments, some of them stored results. A *producer* is a task whose
-function has stored results before. A *source* is an actor or a generator, which produces without being scheduled again.
+A *reader* is an unfinished task or actor call with stored results among its arguments. It is *ready* if it has all
+arguments and is not held, and *waiting* otherwise. A *producer* is a task whose function has stored results before. A
+*source* is an actor or a generator, which produces without being scheduled again.
 """
 
 from __future__ import annotations
@@ -27,12 +29,11 @@ from ftray.owner.tasks.stored_results import StoredResult
 
 BARRIER_ARGUMENTS: Final = 16
 """A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""
-STAGES_MAX: Final = 8
 RETURNS_MAX: Final = 4
 WAITERS_MAX: Final = 8
-"""How many stages, returns of a task, and waiters of a return one search follows."""
+"""How many returns of a task, and waiters of a return, one search follows."""
 SEARCHED_MAX: Final = 16
-"""How many pipelines, readers, calls and leases one decision looks at."""
+"""How many stages, pipelines, readers, calls and leases one decision looks at."""
 ORIGINS_MAX: Final = 1_024
 
 
@@ -63,23 +64,37 @@ class Source(Struct, eq=False):
         return self.task if self.is_generator else self.task.actor
 
 
-class Pipeline(TaskQueue):
-    """One consumer's account, and the queue of its throttled producers."""
+class Line(TaskQueue):
+    """The throttled producers that have the same consumers. They wait for one of those at a time."""
+
+    def __init__(self, consumers: tuple[Consumer, ...], held_for: Pipeline) -> None:
+        super().__init__()
+        self.consumers = consumers
+        self.held_for = held_for
+        self.throttled: set[TaskRecord] = set()
+        self.released: TaskRecord | None = None
+        """The last task that was let through although the store was full."""
+
+    def has(self, task: TaskRecord) -> bool:
+        return task in self.throttled
+
+
+class Pipeline:
+    """One consumer's account."""
 
     def __init__(self, consumer: Consumer) -> None:
-        super().__init__()
         self.consumer = consumer
         self.stall = Stall()
-        self.throttled: set[TaskRecord] = set()
+        self.lines: dict[Line, None] = {}
         self.sources: dict[Source, None] = {}
-        """The sources that are paused for this pipeline."""
-        self.readers: dict[TaskRecord, None] = {}
+        """The lines and sources that are held for this pipeline."""
+        self.ready: dict[TaskRecord, None] = {}
+        self.waiting: dict[TaskRecord, None] = {}
+        """The readers, oldest first."""
         self.producers: dict[TaskRecord, None] = {}
         """The producers that have been let through, and have not ended."""
-        self.released: TaskRecord | None = None
-        """The last throttled task that was let through although the store was full."""
         self.size_bytes = 0
-        """The size of the readers' arguments and of the producers' expected results."""
+        """The readers' shares of their arguments, and the size of the producers' expected results."""
         self.unread: dict[bytes, StoredResult] = {}
         """The results that the program has not dropped yet, if the program is the consumer."""
         self.unread_bytes = 0
@@ -91,9 +106,6 @@ class Pipeline(TaskQueue):
         """The start of the stall that first raised the budget; None again once a reader ends."""
         self.supplied_ms = 0.0
         """The time at which the pipeline last got a reader."""
-
-    def has(self, task: TaskRecord) -> bool:
-        return task in self.throttled
 
     def add_unread(self, object_id: bytes, result: StoredResult) -> None:
         self.remove_unread(object_id)
@@ -108,7 +120,7 @@ class Pipeline(TaskQueue):
 
     @property
     def is_held(self) -> bool:
-        return bool(self.throttled or self.sources)
+        return bool(self.lines or self.sources)
 
 
 class _WatchedWaiters(list[Any]):
@@ -132,68 +144,59 @@ class Consumers:
 
     def __init__(self, entries: Mapping[bytes, Entry]) -> None:
         self._entries = entries
-        self.latest: dict[bytes | str, Consumer] = {}
-        """The consumer of the last result of each origin (`origin_of`). A producer may get its turn before its reader
-        is submitted."""
+        self._latest: dict[bytes | str, tuple[bytes, tuple[Consumer, ...]]] = {}
+        """The last result of each origin (`origin_of`) that a task has taken, and its consumers."""
 
-    def remember(self, origin: bytes | str, consumer: Consumer) -> None:
-        self.latest[origin] = consumer
-        if len(self.latest) > ORIGINS_MAX:
-            del self.latest[next(iter(self.latest))]
+    def remember(self, origin: bytes | str, object_id: bytes, consumers: tuple[Consumer, ...]) -> None:
+        last_id, known = self._latest.get(origin, (b"", ()))
+        if last_id == object_id:
+            consumers = tuple(dict.fromkeys((*known, *consumers)))[-SEARCHED_MAX:]
+        self._latest[origin] = object_id, consumers
+        if len(self._latest) > ORIGINS_MAX:
+            del self._latest[next(iter(self._latest))]
 
-    def of_results(self, task: TaskRecord) -> Consumer | None:
-        """The consumer of a task's results; None if holding the task back would free nothing, or would keep the program
-        waiting."""
+    def forget(self) -> None:
+        self._latest.clear()
+
+    def usual(self, task: TaskRecord) -> tuple[Consumer, ...]:
+        """Where the earlier results of a task's origin went. A task may get its turn before its readers are known."""
+        return self._latest.get(origin_of(task), (b"", ()))[1]
+
+    def of_results(self, task: TaskRecord) -> tuple[Consumer, ...]:
+        """The consumers of a task's results; none if holding the task back would free nothing, or would keep the
+        program waiting."""
         results = list(self._results(task))
         waiters = [waiter for entry in results for waiter in islice(entry.waiters or (), WAITERS_MAX)]
         if not results or any(hasattr(waiter, "remaining") for waiter in waiters):
-            return None
+            return ()
         if all(getattr(waiter, "has_input", False) for waiter in waiters):
-            origin = origin_of(task)
-            return self.latest.get(origin) or Consumer(program_reads=origin)
-        reader = self._next_stage(task)
-        return None if reader is None else self.of_reader(reader)
+            return Consumer(program_reads=origin_of(task)), *self.usual(task)
+        return self.of_readers(self._next_stages(task))
 
-    def of_reader(self, reader: TaskRecord) -> Consumer:
-        """If no task takes the last stage's results yet, they are expected to go where its earlier ones went."""
-        for _ in range(STAGES_MAX):
-            stores_nothing = reader.function.mean_us >= 0 and not reader.function.output_bytes
-            if reader.actor is not None or stores_nothing or (following := self._next_stage(reader)) is None:
-                break
-            reader = following
-        if reader.actor is not None:
-            return Consumer(actor=reader.actor)
-        usual = self.latest.get(origin_of(reader))
-        if usual is not None and not any(entry.waiters for entry in self._results(reader)):
-            return usual
-        return Consumer(function=reader.function.function_id)
-
-    def gatherer_of(self, task: TaskRecord) -> TaskRecord | None:
-        """The task at which this one's results will wait for others. None if a stage before it may free their space."""
-        size_bytes = task.function.output_bytes
-        for _ in range(STAGES_MAX):
-            reader = self._next_stage(task)
-            if reader is None or reader.deps_left > 1:
-                return reader
-            if 2 * reader.function.output_bytes < size_bytes:
-                break
-            task = reader
-        return None
+    def of_readers(self, readers: list[TaskRecord]) -> tuple[Consumer, ...]:
+        """Follows the results of these tasks to the last stages."""
+        found: list[Consumer] = []
+        stages = list(readers)
+        for stage in stages:
+            stores_nothing = stage.function.mean_us >= 0 and not stage.function.output_bytes
+            if stage.actor is not None:
+                found.append(Consumer(actor=stage.actor))
+            elif not stores_nothing and len(stages) < SEARCHED_MAX and (following := self._next_stages(stage)):
+                stages += [each for each in following if each not in stages]
+            elif (usual := self.usual(stage)) and not any(entry.waiters for entry in self._results(stage)):
+                found += usual
+            else:
+                found.append(Consumer(function=stage.function.function_id))
+        return tuple(dict.fromkeys(found))[:SEARCHED_MAX]
 
     def feeds_tasks(self, task: TaskRecord) -> bool:
         return any(entry.submitted for entry in self._results(task))
 
-    def _next_stage(self, task: TaskRecord) -> TaskRecord | None:
-        """The first task that takes a result of this task. None if a barrier takes any."""
-        first = None
-        for entry in self._results(task):
-            for waiter in islice(entry.waiters or (), WAITERS_MAX):
-                reader: TaskRecord | None = getattr(waiter, "task", None)
-                if reader is not None and reader.state is WAITING:
-                    if len(reader.deps) > BARRIER_ARGUMENTS:
-                        return None
-                    first = first or reader
-        return first
+    def _next_stages(self, task: TaskRecord) -> list[TaskRecord]:
+        """The tasks that take results of this task. None of them if a barrier takes any."""
+        waiters = (waiter for entry in self._results(task) for waiter in islice(entry.waiters or (), WAITERS_MAX))
+        readers = [waiter.task for waiter in waiters if hasattr(waiter, "task") and waiter.task.state is WAITING]
+        return [] if any(len(reader.deps) > BARRIER_ARGUMENTS for reader in readers) else readers
 
     def watch(self, task: TaskRecord, on_added: Callable[[TaskRecord, bool], None]) -> None:
         """Calls `on_added(task, is_patient)` for each further waiter of its results."""

@@ -23,7 +23,7 @@ from typing import Final
 from ftray.base.holds import Stall, StallTimeout
 from ftray.base.ids import PUT_INDEX
 from ftray.base.wire.placement import BLOCKED_MIN
-from ftray.owner.references.objects import IN_STORE
+from ftray.owner.references.objects import IN_STORE, Location
 from ftray.owner.references.table import Entry
 from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.owner.tasks.order import URGENT_TIERS, TaskOrder
@@ -115,27 +115,28 @@ class OwnerPolicy:
     # --- tasks ------------------------------------------------------------------------------------------------------
 
     def on_argument_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
-        if consumer.deps_left:
-            self._on_kept_for(consumer, object_id)
+        if consumer.deps_left and len(consumer.deps) > BARRIER_ARGUMENTS:
+            self._at_barrier.add(object_id)
+        elif consumer.deps_left:
+            self._count_reader(consumer)
         self.order.on_stored(consumer, object_id)
 
     def on_waiting(self, task: TaskRecord) -> None:
         """A task has some of its arguments, and lacks others."""
-        for _, object_id in task.deps:
-            if object_id in self._stored.by_id:
-                self._backpressure.on_read(object_id, is_dropped=False)
-                self._on_kept_for(task, object_id)
+        if len(task.deps) > BARRIER_ARGUMENTS:
+            self._at_barrier.update(object_id for _, object_id in task.deps if object_id in self._stored.by_id)
+        self._count_reader(task)
         self.order.on_waiting(task)
-
-    def _on_kept_for(self, waiting: TaskRecord, object_id: bytes) -> None:
-        if len(waiting.deps) > BARRIER_ARGUMENTS:
-            self._at_barrier.add(object_id)
-        else:
-            self._backpressure.on_incomplete(object_id)
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         """A task or actor call has all its arguments."""
-        bytes_on: dict[bytes, int] = {}
+        if self._count_reader(task) or task.is_promoted:
+            self.order.on_ready(task, has_waited)
+
+    def _count_reader(self, task: TaskRecord) -> bool:
+        """Counts the stored results that a task has so far, except those that a barrier keeps. False if it has none."""
+        arguments: dict[bytes, Location] = {}
+        share_bytes = 0
         reads = False
         for position, object_id in task.deps:
             entry = self._entries.get(object_id)
@@ -144,12 +145,14 @@ class OwnerPolicy:
             reads = True
             self._backpressure.on_read(object_id, is_dropped=False)
             if object_id not in self._at_barrier:
-                size = position[2] if isinstance(position, tuple) else entry.value.size // max(entry.submitted, 1)
-                bytes_on[entry.value.node_id] = bytes_on.get(entry.value.node_id, 0) + max(1, size)
-        if bytes_on and self.throttles:
-            self._backpressure.on_readable(task, bytes_on)
-        if reads or task.is_promoted:
-            self.order.on_ready(task, has_waited)
+                arguments[object_id] = entry.value
+                readers = max(entry.submitted, 1)
+                share_bytes += position[2] if isinstance(position, tuple) else entry.value.size // readers
+        if arguments and self.throttles:
+            self._backpressure.on_reader(task, arguments, max(1, share_bytes))
+        elif task in self._backpressure.inputs:
+            self._backpressure.on_ended(task)
+        return reads
 
     def may_backfill(self, cls: ClassQueue, limit_ms: float) -> bool:
         """Whether the next task of a class should end in time, by its function's finished and running tasks."""

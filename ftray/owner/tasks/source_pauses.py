@@ -4,7 +4,7 @@ Role: pure, a part of the owner's backpressure. `backpressure.py` decides whethe
 `pipelines.py` has the terms. The worker's half is `worker/execution/output_pauses.py`.
 
 Rules:
-- A source is paused only if all of its consumers are saturated.
+- A source is paused only if each of its next results goes to a saturated consumer.
 - A pause expires unless it is renewed, so no lost message or stopped owner can hang a source.
 - An actor is never paused for a consumer that waits for that actor through a chain of pauses, which would deadlock.
 
@@ -21,7 +21,8 @@ from ftray.owner.effects import Effects
 from ftray.owner.tasks.effects import (
     PauseSource,
 )
-from ftray.owner.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source, origin_of
+from ftray.owner.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source
+from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import SENT
 
 PAUSE_MS: Final = 2_000
@@ -31,14 +32,14 @@ RENEWAL_MS: Final = PAUSE_MS / 4
 class SourcePauses:
     """The paused sources of one owner.
 
-    `saturated_pipeline(consumer)` returns the consumer's pipeline if that needs no more results. `on_paused` and
-    `on_resumed` are called with a pipeline that has gained or lost a paused source.
+    `saturated_pipeline(consumers, task)` returns one of their pipelines that needs no more results from the task's
+    source. `on_paused` and `on_resumed` are called with a pipeline that has gained or lost a paused source.
     """
 
     def __init__(
         self,
         consumers: Consumers,
-        saturated_pipeline: Callable[[Consumer], Pipeline | None],
+        saturated_pipeline: Callable[[tuple[Consumer, ...], TaskRecord], Pipeline | None],
         on_paused: Callable[[Pipeline], None],
         on_resumed: Callable[[Pipeline], None],
         effects: Effects,
@@ -80,26 +81,26 @@ class SourcePauses:
             self._effects.append(PauseSource(source, PAUSE_MS))
 
     def _pipeline_to_pause_for(self, source: Source) -> Pipeline | None:
-        """The pipeline that gets the source's next result, if none of the source's consumers needs more."""
+        """A saturated pipeline that gets the source's next result, if its later results are not needed either."""
         first = None
-        for consumer in self._consumers_of(source):
-            if consumer is None or self._waits_for(consumer.actor, source.task.actor):
+        for consumers in self._consumers_of(source):
+            if any(self._waits_for(consumer.actor, source.task.actor) for consumer in consumers):
                 return None
-            if (pipeline := self._saturated_pipeline(consumer)) is None:
+            if (pipeline := self._saturated_pipeline(consumers, source.task)) is None:
                 return None
             first = first or pipeline
         return first
 
-    def _consumers_of(self, source: Source) -> Iterator[Consumer | None]:
-        """The consumer of a generator, or the consumers of an actor's next and latest calls, which a pause delays."""
+    def _consumers_of(self, source: Source) -> Iterator[tuple[Consumer, ...]]:
+        """The consumers of a generator, or those of each of an actor's next and latest calls, which a pause delays."""
         task = source.task
         if source.is_generator:
             if task.state is SENT and not task.cancelled:
-                yield self._consumers.latest.get(origin_of(task))
+                yield self._consumers.usual(task)
             return
         calls = task.actor.inflight.values()
         for call in chain(islice(calls, SEARCHED_MAX // 2), islice(reversed(calls), 2)):
-            yield None if call.attempt else self._consumers.of_results(call)
+            yield () if call.attempt else self._consumers.of_results(call)
 
     def _waits_for(self, actor: Any, other: Any) -> bool:
         """Whether `actor` is `other`, or waits for it through a chain of pauses."""

@@ -46,6 +46,7 @@ def scheduling(seeds: range | None, seed: int | None, kinds: tuple[str, ...], **
       sharing    group, large_task, large_actor, jobs, blocked_tasks, held_gil, suspended_driver
       memory     large_input, large_heaps, long_reader, actors_in_turn, barrier, hidden_wait
       pipelines  task_source, generator_source, actor_source, wait_loop
+      windows    fold, second_consumer, repeated_stage, ordered_after_loss, new_consumer
 
     \b
     Examples:

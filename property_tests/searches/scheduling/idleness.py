@@ -5,7 +5,7 @@ Role: pure. It replays the record, and measures how long each request was held w
 - Its owner is suspended, or some process got stuck a moment ago.
 - Its heap does not fit into the node's memory.
 - Its result would add to a store that is short, or it would add to many blocked workers. Neither counts for a task
-  that is *needed*: a `get` waits for it alone, or an idle actor needs it for its next call.
+  that is *needed*: a `get` waits for it alone, or an idle actor, its only reader, needs it for its next call.
 
 A scheduler cannot know which call of a function will be large or will block. So beside large heaps or many blocked
 workers, it may take one period of the stall detector to find out.
@@ -13,7 +13,7 @@ workers, it may take one period of the stall detector to find out.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -54,11 +54,13 @@ def idle_cpus(record: Record) -> Iterator[str]:
 def _needed_ms(record: Record) -> list[float]:
     """Since when each request was needed."""
     needed_ms = [request.awaited_ms for request in record.requests]
+    readers = Counter(number for request in record.requests for number in request.arguments)
     for call in record.requests:
         if call.follows is not None:
             idle_ms = max(call.submitted_ms, record.done_ms(call.follows))
             for number in call.arguments:
-                needed_ms[number] = min(needed_ms[number], idle_ms)
+                if readers[number] == 1:
+                    needed_ms[number] = min(needed_ms[number], idle_ms)
     return needed_ms
 
 

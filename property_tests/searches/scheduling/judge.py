@@ -90,6 +90,16 @@ def slowdown(record: Record, unlimited: Record, trait: Trait = Trait.NONE) -> st
     )
 
 
+def slower_than_window(record: Record, windowed: Record) -> Iterator[str]:
+    """Compares a run with one of the same work, in which the program kept a window by hand."""
+    allowed_ms = tolerances.PRESSED_SLOWDOWN_MAX * windowed.end_ms + tolerances.handover_ms(record)
+    if record.end_ms > allowed_ms:
+        yield (
+            f"window: the program took {seconds(record.end_ms)}, but {seconds(windowed.end_ms)} with a window by hand; "
+            f"{seconds(allowed_ms)} are allowed"
+        )
+
+
 def _ran_short(record: Record) -> bool:
     return any(tolerances.is_memory_short(record, level) for level in record.levels)
 

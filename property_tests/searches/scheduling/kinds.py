@@ -8,7 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from property_tests.searches.scheduling import hidden_wait_programs, memory_programs, order_programs, sharing_programs
+from property_tests.searches.scheduling import (
+    hidden_wait_programs,
+    memory_programs,
+    order_programs,
+    sharing_programs,
+    window_programs,
+)
 from property_tests.searches.scheduling.program import Program
 
 KINDS: dict[str, Callable[[Random], Program]] = {
@@ -36,6 +42,11 @@ KINDS: dict[str, Callable[[Random], Program]] = {
         memory_programs.generator_source,
         memory_programs.actor_source,
         memory_programs.wait_loop,
+        window_programs.fold,
+        window_programs.second_consumer,
+        window_programs.repeated_stage,
+        window_programs.ordered_after_loss,
+        window_programs.new_consumer,
         hidden_wait_programs.hidden_wait,
     )
 }

@@ -3,7 +3,7 @@
 Role: pure. It compares the tasks of one owner that ask for the same resources, until the first pressure.
 
 Rules:
-- A retry or reconstruction keeps the rank of its first attempt.
+- A retry or reconstruction keeps the rank of its first attempt. Once a node is lost, the order is that of submission.
 - A task for which another worker blocks may go early.
 - A task may be overtaken once for each CPU, since each lease may have been given its next task already.
 - A task that is queued at a worker may be overtaken until it is recalled. Behind a stuck worker that takes longer.
@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 from property_tests.searches.scheduling import tolerances
-from property_tests.searches.scheduling.record import Record, Request, Wait
+from property_tests.searches.scheduling.record import NEVER, Record, Request, Wait
 from property_tests.searches.scheduling.timeline import counted, moment
 
 
@@ -27,11 +27,14 @@ def overtaken_tasks(record: Record) -> Iterator[str]:
         if wait.request.kind == "task":
             queues[wait.request.owner, wait.request.work.cpus].append(wait)
     found: list[tuple[Wait, list[Wait]]] = []
+    loss_ms = min(record.lost_nodes.values(), default=NEVER)
     for waits in queues.values():
         # An owner may hear of two results in either order, but it knows the order of its own submissions.
-        found += _overtakers(record, waits, record.ready_ms, tolerances.MESSAGES_MS)
+        before_loss = [wait for wait in waits if wait.start_ms < loss_ms]
+        found += _overtakers(record, before_loss, record.ready_ms, tolerances.MESSAGES_MS)
         without_arguments = [wait for wait in waits if not wait.request.arguments]
-        found += _overtakers(record, without_arguments, lambda request: request.number, 0)
+        for as_submitted in without_arguments, [wait for wait in waits if wait.start_ms >= loss_ms]:
+            found += _overtakers(record, as_submitted, lambda request: request.number, 0)
     if found:
         wait, others = max(found, key=lambda each: len(each[1]))
         yield (

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import ftray
 from ftray.base import system
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from property_tests.searches.scheduling.record import Request, RequestKind, Work
 from property_tests.searches.scheduling.recorder import Recorder
 
@@ -58,6 +59,7 @@ class Owner:
         self._recorder = _shared.recorder
         self._requests = self._recorder.record.requests
         self._functions: dict[tuple[str, int, int], Any] = {}
+        self._twins: Any = None
 
     # --- submitting ---------------------------------------------------------------------------------------------------
 
@@ -74,6 +76,13 @@ class Owner:
     def submit_all(self, works: Sequence[Work]) -> list[Future]:
         return [self.submit(work) for work in works]
 
+    def submit_twins(self, work: Work) -> list[Future]:
+        """Submits a task with two returns, which are equal."""
+        if self._twins is None:
+            self._twins = ftray.remote(num_returns=2)(_perform_twins)
+        number = self._add("task", work).number
+        return [Future(number, ref) for ref in self._twins.remote(number)]
+
     def generate(self, item: Work, count: int) -> Iterator[Future]:
         """Runs a generator task. Each item is recorded as a call."""
         task = self._add("task", Work(f"{item.function}_all"))
@@ -82,9 +91,12 @@ class Owner:
         for number, ref in zip(numbers, function.remote(task.number, numbers), strict=True):
             yield Future(number, ref)
 
-    def create_actor(self, name: str, cpus: int = 0) -> Actor:
+    def create_actor(self, name: str, cpus: int = 0, on_own_node: bool = False) -> Actor:
         request = self._add("actor", Work(name, cpus=cpus))
         actor_class: Any = ftray.remote(_Performer)
+        if on_own_node:
+            here = NodeAffinitySchedulingStrategy(ftray.get_runtime_context().get_node_id(), soft=False)
+            actor_class = actor_class.options(scheduling_strategy=here)
         return Actor(request, actor_class.options(num_cpus=cpus).remote(request.number), request.number)
 
     def call(self, actor: Actor, work: Work, *arguments: Future, script: Script | None = None) -> Future:
@@ -137,6 +149,13 @@ class Owner:
             ready, _ = ftray.wait(list(by_ref), num_returns=count, fetch_local=False)
         return [by_ref[ref] for ref in ready]
 
+    def as_completed(self, futures: list[Future]) -> Iterator[Future]:
+        """Empties the list, so that each result is freed when the caller drops it."""
+        numbers = {future.ref.hex(): future.number for future in futures}
+        refs = ftray.util.as_completed([future.ref for future in futures], yield_obj_refs=True)
+        futures.clear()
+        return (Future(numbers[ref.hex()], ref) for ref in refs)
+
     def sleep(self, duration_ms: float) -> None:
         system.sleep(duration_ms / 1000.0)
 
@@ -152,6 +171,9 @@ class Owner:
 
     def kill_node_of(self, future: Future) -> None:
         self._recorder.kill_node(self._requests[future.number].attempts[-1].node)
+
+    def kill_last_node(self) -> None:
+        self._recorder.kill_node(next(reversed(self._recorder.record.cpus)))
 
 
 # --- in workers -------------------------------------------------------------------------------------------------------
@@ -175,6 +197,10 @@ def _perform(number: int, borrowed: Sequence[Future] = (), values: Sequence[byte
             script(Owner(request.job, request, borrowed))
         system.sleep(request.work.duration_ms / 1000.0)
     return _value(number)
+
+
+def _perform_twins(number: int) -> list[bytes]:
+    return [_perform(number)] * 2
 
 
 def _function_named(name: str) -> Any:

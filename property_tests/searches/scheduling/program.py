@@ -45,6 +45,8 @@ class Program:
     jobs: dict[str, Script]
     """The script of each job, by name. All begin at once, each in a driver of its own."""
     trait: Trait = Trait.NONE
+    windowed: dict[str, Script] | None = None
+    """The same jobs with a window that they keep by hand, if the program is to be timed beside those."""
 
 
 def draw_cluster(rng: Random, cpus: Sequence[int] = (2, 3, 4)) -> Cluster:

@@ -3,19 +3,21 @@
 Role: shell around the package `scheduling`. It needs greenlet. Programs are small and of one kind, so none is shrunk.
 
 A seed runs its program with the default settings, and judges the record. If the limits may have slowed it, it runs
-the program again without the soft limits. Some seeds run it once more with scaled timers, where only results count.
+the program again without the soft limits, or with a window by hand if it has one. Some seeds run it once more with
+scaled timers, where only results count.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import NoReturn
 
-from property_tests.searches.scheduling.judge import judge, may_be_slow, repeated_tasks, slowdown
+from property_tests.searches.scheduling.judge import judge, may_be_slow, repeated_tasks, slowdown, slower_than_window
 from property_tests.searches.scheduling.kinds import KINDS, draw_program
+from property_tests.searches.scheduling.owner import Script
 from property_tests.searches.scheduling.record import Record
 from property_tests.searches.scheduling.runner import SOFT_LIMITS, run_program, scaled_timers
 from property_tests.searches.scheduling.timeline import timeline
@@ -92,7 +94,9 @@ class _Trial:
         if record is None:
             return
         self._fail(EFFICIENCY, judge(record, self._program.trait))
-        if result.ok and may_be_slow(record, self._program.trait):
+        if result.ok and self._program.windowed is not None:
+            self._compare_with_window(record, self._program.windowed)
+        elif result.ok and may_be_slow(record, self._program.trait):
             self._compare(record)
         rng = Random(f"{result.seed}/{result.program_kind}/timers")
         share = SCALED_SHARE * min(1.0, SCALED_LENGTH_MS / record.end_ms)
@@ -108,6 +112,14 @@ class _Trial:
                 return
             findings.append(finding)
         self._fail(EFFICIENCY, findings[:1])
+
+    def _compare_with_window(self, record: Record, jobs: dict[str, Script]) -> None:
+        report = run_program(replace(self._program, jobs=jobs), self._result.seed, {}, self._search.prepare)
+        self._result.cpu_s += report.cpu_s
+        if report.ok:
+            self._fail(EFFICIENCY, slower_than_window(record, report.value))
+        else:
+            self._fail(report.kind, [f"{report.message}\nThis run had a window by hand."])
 
     def _run_with(self, settings: Mapping[str, int], timing: int = 0) -> Record | None:
         """Returns None if the run has failed. The result shows the first run, or the one that failed."""

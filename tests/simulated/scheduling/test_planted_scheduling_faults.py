@@ -7,7 +7,7 @@ import pytest
 from ftray.owner.shell.submission import resubmission
 from ftray.owner.shell.submission.fences import Fences
 from ftray.owner.tasks import heap_estimates
-from ftray.owner.tasks.order import TaskOrder
+from ftray.owner.tasks.order import TaskOrder, make_urgent
 from ftray.owner.tasks.pipelines import Consumer, Consumers
 from ftray.owner.tasks.policy import OwnerPolicy
 from ftray.owner.tasks.stored_results import StoredResults
@@ -33,8 +33,18 @@ def the_largest_sample_is_the_estimate():
 def all_consumers_share_one_budget():
     class AnyActor:
         advances = True
+        queue = ()
 
-    Consumers.of_results = Consumers.of_reader = lambda self, task: Consumer(actor=AnyActor)
+    Consumers.of_results = Consumers.of_readers = lambda self, task: (Consumer(actor=AnyActor),)
+
+
+def only_the_first_consumer_counts():
+    of_readers = Consumers.of_readers
+    Consumers.of_readers = lambda self, readers: of_readers(self, readers)[:1]
+
+
+def tasks_with_lost_arguments_overtake_older_ones():
+    TaskOrder.on_arguments_lost = lambda self, tasks: list(map(make_urgent, tasks))
 
 
 def readers_go_first_in_an_empty_store():
@@ -81,6 +91,8 @@ FAULTS = {
     "large_input": the_largest_sample_is_the_estimate,
     "long_reader": all_consumers_share_one_budget,
     "actors_in_turn": all_consumers_share_one_budget,
+    "second_consumer": only_the_first_consumer_counts,
+    "ordered_after_loss": tasks_with_lost_arguments_overtake_older_ones,
     "chains": readers_go_first_in_an_empty_store,
     "blocked_tasks": blocked_workers_hold_back_their_whole_class,
     "lost_result": a_rerun_queues_last,

@@ -30,7 +30,6 @@ from ftray.owner.shell.submission.lease_requests import NEAR_BYTES, LeaseRequest
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_manager import TaskManager
 from ftray.owner.tasks.dispatch import Lease
-from ftray.owner.tasks.order import make_urgent
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import DEFERRED, TAKEN, WAITING
 
@@ -204,8 +203,8 @@ class TaskSubmitter:
         for task in [task for task in (*self.table.by_id.values(), *backups) if task.state is WAITING]:
             self._resolver.recover_arguments(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self._resolver.has_lost_argument(task))
+        self._resolver.policy.order.on_arguments_lost(tasks)
         for task in tasks:
-            make_urgent(task)
             if not task.cancelled and not self.waits(task):
                 self.dispatcher.enqueue(task)
 
