@@ -11,6 +11,7 @@ from ftray.base.ids import children_prefix
 from ftray.base.serialization.codec import NONE_PICKLED
 from ftray.base.wire.ancestry import ANCESTRY_BYTES_MAX, Caller, Kind, Level, ancestry_of, encode, levels_of
 from ftray.features.durable.log.journal import Journal
+from ftray.features.durable.log.journal_holders import OPENING_CALLS
 from ftray.features.durable.log.records import DurableLog, JournalEntry
 
 PARENT = bytes(16)
@@ -81,6 +82,19 @@ def test_calls_take_effect_once_in_any_interleaving_of_attempts(subtasks, calls_
         callee.journal.on_finished({level.id for level in levels})
     callee.restart()
     assert not callee.journal.holders and not callee.log.tables_bytes
+
+
+def test_a_full_journal_keeps_the_first_calls_of_a_busy_caller():
+    callee = Callee(calls_max=100)
+    first, second = (level_of(b"", PARENT, attempt) for attempt in range(2))
+
+    def call(level, number):
+        caller = encode(Caller(ancestry_of(level)))
+        return callee.call(caller, level.run + number.to_bytes(4, "little"), number.to_bytes(8, "little"))
+
+    assert all(call(first, number) for number in range(300))
+    assert [call(second, number) for number in range(OPENING_CALLS + 1)] == [True] * OPENING_CALLS + [False]
+    assert set(callee.effects.values()) == {1}
 
 
 def test_a_deep_ancestry_is_bounded_and_keeps_its_ends():

@@ -168,7 +168,7 @@ def check(step: s.Drill, outcome: Outcome, faults: FaultSummary) -> Iterator[Vio
     """Other faults excuse some errors, and calls that never reached an ordinary actor. They excuse no wrong payroll."""
     name = type(step).__name__.lower()
     if outcome.error:
-        if outcome.error not in _errors(step, faults) and not _passes_other_slips(step, outcome.error):
+        if outcome.error not in _errors(step, faults):
             yield Violation("error", step.id, f"the {name} raised {outcome.error}. {outcome.text}", outcome.error)
         return
     found = list(outcome.history or ())
@@ -177,13 +177,6 @@ def check(step: s.Drill, outcome: Outcome, faults: FaultSummary) -> Iterator[Vio
         expected = [number for number in expected if number in found]
     if found != expected:
         yield Violation("value", step.id, f"the {name} has delivered {found}, not {expected}")
-
-
-def _passes_other_slips(step: s.Drill, error: str) -> bool:
-    """An actor's result that was unfinished inside an argument is not kept, so the crash gives it another stamp."""
-    if not isinstance(step, s.Payroll) or error != "RepeatedCallError":
-        return False
-    return step.stamped and step.maker == "actor" and step.wrap != "none" and not step.waits
 
 
 def _errors(step: s.Drill, faults: FaultSummary) -> set[str]:

@@ -11,12 +11,14 @@ arguments); asking the owners for their parents (they may be dead by then).
 from __future__ import annotations
 
 import enum
+import struct
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from ftray.base.ids import PREFIX_BYTES
+from ftray.base.ids import PREFIX_BYTES, TASK_ID_BYTES
 from ftray.base.pickled_names import stable_name
 
 DIGEST_BYTES = 8
@@ -113,6 +115,10 @@ def up_to(ancestry: bytes, run: bytes) -> bytes:
     return ancestry
 
 
+position_of_call: Callable[[bytes], tuple[bytes, int]] = struct.Struct(f"<{PREFIX_BYTES}sI").unpack_from
+"""The run that has created a task or call, and the number that it has given it."""
+
+
 def position_of(created_id: bytes) -> tuple[bytes, int]:
-    """The run that has created a task or call, and the number that it has given it."""
-    return created_id[:PREFIX_BYTES], int.from_bytes(created_id[PREFIX_BYTES : PREFIX_BYTES + 4], "little")
+    """Like `position_of_call`, for the id of any level."""
+    return position_of_call(created_id.ljust(TASK_ID_BYTES, b"\0"))

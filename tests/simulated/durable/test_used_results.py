@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 
 import pytest
@@ -36,7 +37,8 @@ def draw(size):
 
 @ftray.remote(num_cpus=0, **STEADY)
 class Clock:
-    def draw(self, size):
+    def draw(self, size, after_s=0):
+        time.sleep(after_s)
         return time.time(), bytes(size)
 
 
@@ -159,6 +161,28 @@ def test_no_call_overtakes_the_record_of_its_value(cluster, tmp_path, size, meth
     sender, receiver, _ = books(cluster)
     get(sender.run.remote(post_and_crash_once, receiver))
     assert get(receiver.read.remote()) == get(sender.read_again.remote())
+
+
+SENDERS = []
+
+
+def post_and_kill_sender(self, box):
+    self.post(box)
+    SENDERS.pop().send_signal(signal.SIGKILL)
+
+
+@SIZES
+@simulated(nodes=0)
+def test_a_result_without_retries_is_recorded_when_it_arrives(cluster, size):
+    def method(self, receiver, clock):
+        self.kept = [[clock.draw.remote(size, after_s=0.5)]]
+        get(receiver.run.remote(post_and_kill_sender, self.kept[0]))
+
+    sender, receiver, _ = books(cluster)
+    SENDERS.append(place_of(cluster, sender)[1])
+    get(sender.run.remote(method, receiver, Clock.remote()))
+    assert get(receiver.read.remote()) == get(sender.read_again.remote())
+    assert_logs_empty(sender)
 
 
 @simulated(nodes=0)

@@ -28,6 +28,7 @@ from ftray.exceptions import FtrayError
 from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.actor.origins import Origins
 from ftray.features.durable.actor.result_values import ResultValues
+from ftray.features.durable.actor.used_results import UsedResults
 from ftray.features.durable.log.outgoing_calls import OutgoingCalls
 from ftray.features.durable.log.records import EarlyCall, Source, SourceKind, as_input
 from ftray.features.durable.value_digests import digest_of
@@ -71,6 +72,7 @@ class CallMatcher:
         logic: OutgoingCalls[Any],
         commits: Committer,
         origins: Origins,
+        used: UsedResults,
         renamed: Mapping[bytes, bytes],
     ) -> None:
         self._runtime = runtime
@@ -78,6 +80,7 @@ class CallMatcher:
         self._logic = logic
         self._commits = commits
         self._origins = origins
+        self._used = used
         self._renamed = renamed
         self._values = ResultValues(runtime, objects)
         self.calls: dict[bytes, _Call] = {}
@@ -254,6 +257,10 @@ class CallMatcher:
             self._values.when_ready(pending, partial(self._read, call, False))
 
     def _read(self, call: _Call, is_first: bool) -> None:
+        """The log gets the values before their hashes, or else the next run would differ from this one."""
+        self._used.when_recorded(call.unread, partial(self._hash, call, is_first))
+
+    def _hash(self, call: _Call, is_first: bool) -> None:
         outgoing = self._logic.uncommitted.get(call.task.task_id)
         if outgoing is not None and not outgoing.ended:
             self._values.read(call.unread, partial(self._on_read, call, is_first))

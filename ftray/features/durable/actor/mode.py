@@ -150,6 +150,8 @@ class DurableMode:
         state = self._state
         self._run_recovered()
         while not state.exit_reason:
+            if len(self._receiver.pending) == MANY_CALLS + 1 and self.calls.batch:
+                host.poll(0)  # Otherwise the last calls of each read would be staged one by one.
             item = host.next_call()
             if item is None:
                 self._idle()

@@ -136,11 +136,11 @@ class Outbox(Feature):
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_STATE_BUDGET
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(self._log, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
-        self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
         self._tracked = TrackedResults(runtime)
         self._used = UsedResults(
             runtime, objects, self._log, commits, kept, self._origins, self._tracked, self.logic.unfinished
         )
+        self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, self._used, renamed)
         self.shared = SharedResults(runtime, objects, self._log, commits, references, self._tracked, self.logic)
         self.earlier_results = EarlierResults(runtime, objects, self._log, commits, kept, self._origins, self._tracked)
         self.earlier_results.load()

@@ -33,17 +33,20 @@ TRACKED_MIN = 100_000
 
 class Phase(enum.StrEnum):
     OPEN = "a crash would run the task again"
+    AWAITED = "it is passed on, and its results are recorded when they arrive"
     KEEPING = "its results are being kept at their owner"
     RECORDED = "the log has its results"
     SETTLED = "the log has its end and its method, and needs no record"
 
 
 TRANSITIONS: Final = {
-    Phase.OPEN: (Phase.KEEPING, Phase.RECORDED, Phase.SETTLED),
+    Phase.OPEN: (Phase.AWAITED, Phase.KEEPING, Phase.RECORDED, Phase.SETTLED),
+    Phase.AWAITED: (Phase.KEEPING, Phase.RECORDED, Phase.SETTLED),
     Phase.KEEPING: (Phase.RECORDED, Phase.SETTLED),
     Phase.RECORDED: (Phase.SETTLED,),
 }
-_UNWRITTEN: Final = (Phase.OPEN, Phase.KEEPING)
+UNRECORDED: Final = (Phase.OPEN, Phase.AWAITED)
+_UNWRITTEN: Final = (*UNRECORDED, Phase.KEEPING)
 
 
 class TrackedTask(Struct, eq=False, gc=False):
@@ -133,7 +136,8 @@ class TrackedResults:
     def _release_unless_passed(self, task: TrackedTask) -> None:
         """Passed results stay held, because they are about to be recorded."""
         entries = self._runtime.entries
-        if task.is_passed and task.phase is Phase.OPEN and all(entries[x].state is not FAILED for x in task.result_ids):
+        is_due = task.is_passed and task.phase in UNRECORDED
+        if is_due and all(entries[x].state is not FAILED for x in task.result_ids):
             self._readable_bytes -= self.readable.pop(task, 0)
         else:
             self.release(task)

@@ -10,7 +10,7 @@ Rules
 - A small value is in the record. Any other is kept at its owner first (`durable/caller/keeping.py`), which gives a
   stored one a second copy.
 - A result inside an argument may depend on the call itself. It is recorded while it is pending, and the owner's
-  successor finishes its task.
+  successor finishes its task. If no successor would, it is recorded when it arrives.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ import logging
 from collections.abc import Callable, Container
 from functools import partial
 
+from ftray.base.ids import task_id_of
 from ftray.features.durable.actor.commits import Committer
 from ftray.features.durable.actor.origins import Origins
 from ftray.features.durable.actor.result_values import ResultValues
 from ftray.features.durable.actor.tracked_results import (
     READ_BYTES_MAX,
+    UNRECORDED,
     Phase,
     TrackedResults,
     TrackedTask,
@@ -107,6 +109,14 @@ class UsedResults:
         record = partial(self._record_all, tasks, send)
         self._values.when_ready([object_id for _, object_id in call.deps], partial(self._soon, record))
 
+    def when_recorded(self, object_ids: list[bytes], then: Callable[[], None]) -> None:
+        """Calls back when a finished commit has the passed results among these objects."""
+        found = filter(None, map(self._tracked.tasks.get, map(task_id_of, object_ids)))
+        if tasks := [task for task in found if task.is_passed and not task.is_committed]:
+            self._soon(partial(self._record_all, tasks, then))
+        else:
+            then()
+
     def _soon(self, callback: Callable[[], None]) -> None:
         self._runtime.reactor.call_later(0, callback)
 
@@ -132,21 +142,29 @@ class UsedResults:
 
     def _record(self, task: TrackedTask) -> None:
         """Writes small results to the log, or begins to keep the others."""
-        if task.phase is not Phase.OPEN:
+        if task.phase not in UNRECORDED:
             return
         entries = [entry for x in task.result_ids if (entry := self._runtime.entries.get(x)) is not None]
         states = {entry.state for entry in entries}
         if not entries or FAILED in states:
             return
-        is_whole = len(entries) == len(task.result_ids) and (task.is_retriable or PENDING not in states)
-        if not self._reserve(task, sum(map(size_of_result, entries))):
+        if PENDING in states and not task.is_retriable:
+            self._await(task)
+        elif not self._reserve(task, sum(map(size_of_result, entries))):
             self._release_if_ended(task)
-        elif not is_whole:
+        elif len(entries) < len(task.result_ids):
             self._write(task, ())  # The next run can only warn.
         elif states == {INLINE} and not any(map(_has_references, entries)):
             self._write(task, tuple(bytes(entry.value) for entry in entries))
         else:
             self._keep(task)
+
+    def _await(self, task: TrackedTask) -> None:
+        if task.phase is Phase.OPEN:
+            task.enter(Phase.AWAITED)
+            self._set_record(task, ())  # If a crash comes first, the next run can only warn.
+            record = partial(self._record_all, [task], lambda: None)
+            self._values.when_ready(list(task.result_ids), partial(self._soon, record))
 
     def _release_if_ended(self, task: TrackedTask) -> None:
         if task.task_id in self._tracked.ended:
@@ -177,11 +195,14 @@ class UsedResults:
 
     def _write(self, task: TrackedTask, values: tuple[bytes, ...]) -> None:
         task.enter(Phase.RECORDED)
+        self._set_record(task, values)
+        self._commits.on_committed(partial(_mark_committed, task))
+        self._release_if_ended(task)
+
+    def _set_record(self, task: TrackedTask, values: tuple[bytes, ...]) -> None:
         name = b"" if task.uses_new_actor else self._origins.name_of(task.task_id)
         refs = tuple(ref.wire() for ref in task.kept)
         self._records.set(task.task_id, UsedResult(name, task.function, task.is_passed, values, refs))
-        self._commits.on_committed(partial(_mark_committed, task))
-        self._release_if_ended(task)
 
     # --- settling ----------------------------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ from itertools import filterfalse, islice
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
-from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of
+from ftray.base.wire.ancestry import DIGEST_BYTES, Caller, Kind, Level, encode, position_of_call
 from ftray.features.durable.log.journal_holders import OPENING_CALLS, Holder, Pool
 from ftray.features.durable.log.keyed_replies import SMALL_BYTES
 from ftray.features.durable.log.records import DurableLog, JournalCaller, JournalEntry, Reply, size_of
@@ -134,7 +134,7 @@ class Journal:
         if (entry := self.entries.get(key)) is None or not all(map(holder.is_rival, self._claimed.get(key, ()))):
             return False
         for other, call_id in self._holders_of(key, entry):
-            run, number = position_of(call_id)
+            run, number = position_of_call(call_id)
             if not holder.is_rival(other) or (holder.skips and holder.skips_calls(other, run, number, number)):
                 return False
         return True
@@ -284,7 +284,8 @@ class Journal:
     # --- the bound ---------------------------------------------------------------------------------------------------
 
     def _evict(self, oldest_first: Iterable[bytes], count: int) -> None:
-        keys = list(islice(filter(self._is_evictable, oldest_first), count)) or list(islice(oldest_first, count))
+        evictable = (x for x in oldest_first if position_of_call(x)[1] >= OPENING_CALLS or self._has_few_siblings(x))
+        keys = list(islice(evictable, count)) or list(islice(oldest_first, count))
         losers: dict[Holder, dict[str, list[bytes]]] = defaultdict(partial(defaultdict, list))
         for key in keys:
             entry = self.entries[key]
@@ -305,9 +306,9 @@ class Journal:
         for holder in list(islice(filter(_is_forgettable, self.holders.values()), max(0, excess))):
             self._forget(holder)
 
-    def _is_evictable(self, key: bytes) -> bool:
+    def _has_few_siblings(self, key: bytes) -> bool:
         holder = self.holders.get(self.entries[key].holder)
-        return holder is None or len(holder.held) <= 4 * OPENING_CALLS or position_of(key)[1] >= OPENING_CALLS
+        return holder is None or len(holder.held) <= 4 * OPENING_CALLS
 
     # --- freeing -----------------------------------------------------------------------------------------------------
 
@@ -356,7 +357,7 @@ class Journal:
 
 
 def _note_loss(holder: Holder, method: str, call_ids: list[bytes]) -> None:
-    runs, numbers = zip(*map(position_of, call_ids))
+    runs, numbers = zip(*map(position_of_call, call_ids))
     low, high = (min(numbers), max(numbers)) if set(runs) == {holder.levels[-1].run} else _ANYWHERE
     first, last = holder.lost.get(method, (low, high))
     holder.lost[method] = min(first, low), max(last, high)
