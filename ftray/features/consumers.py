@@ -11,6 +11,9 @@ itself asks its own owner first, since its retry would run the consumer again. T
 created the queue, because its retry creates another. A pool retries its batches itself, so a batch tells its pool
 (`PoolUsesGet`, or `ask_program` in a process worker).
 
+The same query precedes a task's first `take`, and the end of its first block. Such a task is retried, but not
+reconstructed. Once a block has ended, a retry fails if it returns a value, because that would lack the finished items.
+
 Rejected: a lease with a timeout for each item (it would give the item of a slow consumer to a second one); a mark in
 the worker's shared memory, or in the task's reply (both are lost with the node).
 """
@@ -19,12 +22,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 from ftray.base import system
 from ftray.base.ids import children_prefix
 from ftray.base.wire.messages import PeerHello, PushTask
 from ftray.base.wire.peer_messages import PeerQuery
+from ftray.base.wire.task_messages import QueueUse
 from ftray.exceptions import TaskCancelledError
 from ftray.owner.shell.rpc.peers import Peers, Reply
 from ftray.owner.shell.runtime.context import TaskContext, current_task
@@ -52,8 +56,7 @@ class UsesGet(PeerQuery):
     attempt: int
     creator: bytes
     """The id prefix of the attempt that has created the queue; empty if a retry would use the same queue."""
-    only_takes: bool = False
-    """The attempt uses `take`. It may be retried, but no reconstruction could give its result again."""
+    use: QueueUse
 
 
 class PoolUsesGet(PeerQuery):
@@ -73,7 +76,7 @@ class Consumers:
         self._runtime = runtime
         self._peers = peers
         self._worker = worker
-        self._noted: tuple[PushTask | None, set[tuple[bytes, bool]]] = (None, set())
+        self._noted: tuple[PushTask | None, set[tuple[bytes, QueueUse]]] = (None, set())
         """The latest task that has used `get`, and the queues of which its owner knows, as in `UsesGet`."""
         self.pools: list[Callable[[PoolUsesGet], bool]] = []
         """Marks the batch, and returns True, if it is of that pool."""
@@ -103,14 +106,14 @@ class Consumers:
 
     # --- tasks that use `get` ----------------------------------------------------------------------------------------
 
-    def note_get(self, creator: bytes, only_takes: bool = False) -> None:
+    def note_get(self, creator: bytes, how: QueueUse = "get") -> None:
         """Returns when the owner of the running task, if there is one, knows that the task uses `get`. Not under the
         lock. Raises TaskCancelledError if the owner has given this attempt up."""
         worker = self._worker()
         if worker is not None and (running := worker.running) is not None:
-            if not self._is_noted(running, use := (creator, only_takes)):
+            if not self._is_noted(running, use := (creator, how)):
                 self._wait(partial(self._tell_owner, worker, running, use), running.task_id)
-        elif not only_takes and (context := current_task.get()) is not None:
+        elif how == "get" and (context := current_task.get()) is not None:
             self.tell_pool(context)
 
     def tell_pool(self, context: TaskContext) -> None:
@@ -142,13 +145,13 @@ class Consumers:
         else:
             self._peers.ask(channel, query, reply)
 
-    def _is_noted(self, running: PushTask, use: tuple[bytes, bool]) -> bool:
+    def _is_noted(self, running: PushTask, use: tuple[bytes, QueueUse]) -> bool:
         if self._noted[0] is not running:
             own = children_prefix(running.task_id, running.attempt)
-            self._noted = running, {(own, False), (own, True)}
+            self._noted = running, {(own, how) for how in get_args(QueueUse)}
         return use in self._noted[1]
 
-    def _tell_owner(self, worker: WorkerState, running: PushTask, use: tuple[bytes, bool], reply: Reply) -> None:
+    def _tell_owner(self, worker: WorkerState, running: PushTask, use: tuple[bytes, QueueUse], reply: Reply) -> None:
         noted = self._noted[1]
 
         def on_answer(answer: bytes | None) -> None:
@@ -167,7 +170,7 @@ class Consumers:
 
     def _on_uses_get(self, peer: PeerHello, query: UsesGet, reply: Reply) -> None:
         runtime = self._runtime
-        task = runtime.state.on_uses_get(query.task_id, query.attempt, query.only_takes)
+        task = runtime.state.on_uses_get(query.task_id, query.attempt, query.use)
         if task is None:
             reply(None)
             return
@@ -176,7 +179,7 @@ class Consumers:
         worker = self._worker()
         running = None if worker is None else worker.running
         is_child = running is not None and task.parent_id in (running.task_id, runtime.root_context.task_id)
-        use = query.creator, query.only_takes
+        use = query.creator, query.use
         if worker is None or running is None or not is_child or self._is_noted(running, use):
             reply(b"")
         else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ftray.base.config import Config
 from ftray.base.fatal_work import Losses, NodeDeaths
+from ftray.base.wire.task_messages import QueueUse
 from ftray.owner.features import Feature
 from ftray.owner.lineage.reconstruction import Reconstruction
 from ftray.owner.references.objects import ObjectTable
@@ -64,7 +65,7 @@ class OwnerState:
         limit = self._config.fatal_node_losses
         return self.node_deaths.evidence(task.losses or Losses(), limit, unconfirmed + 1) is not None
 
-    def on_uses_get(self, task_id: bytes, attempt: int, only_takes: bool = False) -> TaskRecord | None:
+    def on_uses_get(self, task_id: bytes, attempt: int, use: QueueUse) -> TaskRecord | None:
         """An attempt is about to remove items from a queue, so it must be the one that counts. Returns its task, or
         None if the attempt is stale."""
         if (race := self.backups.races.get(task_id)) is not None:
@@ -74,7 +75,7 @@ class OwnerState:
         task = self.tasks.find(task_id)
         if task is None or task.state is not SENT or task.attempt != attempt:
             return None
-        task.on_uses_get(only_takes)
+        task.on_uses_get(use)
         return task
 
     def settle(self) -> None:

@@ -320,7 +320,7 @@ class Queue:
                 )
             self._consumer = core.on_cluster(this_consumer)
         if self._core.execution is not None:
-            self._core.consumers.note_get(self._creator, only_takes=True)
+            self._core.consumers.note_get(self._creator, "take")
         operations = self._take, self._take_async, self._finish, self._release
         source = Source(self._core, self._id, self._creator, *operations, _empty)
         return Block(source, count, timeout if block else 0.0)
@@ -338,6 +338,12 @@ class Queue:
         return _taken(await self._wait_async(self._calls().take.remote(self._consumer, number, count, timeout), ""))
 
     def _finish(self, number: int) -> bytes:
+        if self._core.execution is not None:
+            try:
+                self._core.consumers.note_get(self._creator, "finish")
+            except BaseException:  # The attempt that counts must get the item.
+                self._release(number, None)
+                raise
         if self._try_channel(FINISH, number, 0.0) is not USE_CALL or not self._is_open():
             return b""
         # The end of a block is repeated after a broken connection, or its item would stay taken.

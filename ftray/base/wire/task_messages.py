@@ -4,7 +4,7 @@ Role: pure data. The messages are a part of the union in `messages.py`, which re
 """
 
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,6 +22,9 @@ The container is an extra return, after all others."""
 SLICES_MIN = 8
 _COMMON_PUSH_FIELDS = 4
 """The number of fields of an `UntimedPush` from `name` on."""
+
+QueueUse = Literal["get", "take", "finish"]
+"""What a task is about to do with a queue: remove items for good, begin a block, or end one."""
 
 
 class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
@@ -68,6 +71,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=Tr
     this."""
     has_used_take: bool = False
     """The same for its reconstructions, by `take`."""
+    has_finished_items: bool = False
+    """Whether an attempt with the default retries has ended a block of `take`. No option sets this."""
 
     @cached_property
     def push_fields(self) -> tuple[Any, ...]:
@@ -127,6 +132,8 @@ class PushTask(UntimedPush, tag=2):
     """That of the submitter (`ancestry.py`)."""
     envelopes: dict[int, Envelope] | None = None
     """For a rerun: the envelopes of the first results, by index."""
+    lacks_items: bool = False
+    """An earlier attempt has finished items of a queue, so a result of this one would lack them."""
 
 
 class TaskClock(Message, tag=214):

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ftray.base.fatal_work import Losses
-from ftray.base.wire.task_messages import TaskOptions
+from ftray.base.wire.task_messages import QueueUse, TaskOptions
 from ftray.base.wire.values import Envelope
 from ftray.owner.tasks.states import NEW, TaskState
 
@@ -248,10 +248,13 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         self.retries_left = 0
         self.node_retries_left = None
 
-    def on_uses_get(self, only_takes: bool = False) -> None:
+    def on_uses_get(self, use: QueueUse) -> None:
         """Gives up the default retries, which would hide the loss of a queue's items. A limit of the user's stays."""
-        if only_takes:
+        if use == "take":
             self.options = msgspec.structs.replace(self.options, has_used_take=True)
+        elif use == "finish":
+            has_default_retries = self.node_retries_left is not None
+            self.options = msgspec.structs.replace(self.options, has_finished_items=has_default_retries)
         elif self.node_retries_left is not None:
             self.options = msgspec.structs.replace(self.options, has_used_get=True, speculative=False)
             self.retries_left = 0

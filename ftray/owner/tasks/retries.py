@@ -55,6 +55,11 @@ USED_TAKE = (
     "The task does not run again, because it or a task that it has submitted has finished items of a queue, and would "
     "now take others. Pass results to a durable actor inside the block, or protect them with copies=2."
 )
+LACKS_ITEMS = (
+    "An earlier attempt of this task, or a task that it has submitted, had finished items of a queue. The retry has "
+    "handled the other items, so its return value would be incomplete. Store each result inside its block, for example "
+    "in a durable actor, and return None. Or set max_retries to accept the value of the last attempt"
+)
 AWAITS_RETRY = "has failed, and waits for its next attempt (retry_delay_s)"
 
 

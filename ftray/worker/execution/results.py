@@ -22,11 +22,19 @@ from ftray.base.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, 
 from ftray.base.wire.reactor import Link
 from ftray.base.wire.task_messages import MAY_SLICE, SLICED
 from ftray.base.wire.values import SLICE
-from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
+from ftray.exceptions import (
+    ActorExit,
+    SerializationError,
+    TaskError,
+    UsageValueError,
+    UserCodeException,
+    WorkerCrashedError,
+)
 from ftray.owner.shell.objects.access import ObjectAccess
 from ftray.owner.shell.rpc.liveness import Liveness
 from ftray.owner.shell.runtime.fork_guard import end_child
 from ftray.owner.shell.runtime.state import Runtime
+from ftray.owner.tasks.retries import LACKS_ITEMS
 from ftray.worker.execution.attempt_values import describe, digests_of_puts, restored
 from ftray.worker.execution.generators import GeneratorRunner, only_value, yields_returns
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
@@ -100,6 +108,8 @@ class ResultWriter:
             if count == 1 and type(result) is GeneratorType:
                 result = only_value(result)
             runtime.features.before_repetition_returns(message)
+            if result is not None and type(message) is PushTask and message.lacks_items:
+                raise WorkerCrashedError(LACKS_ITEMS)
         if state.last_task:
             state.retire(MAX_CALLS)
         elif (

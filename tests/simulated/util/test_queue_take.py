@@ -10,7 +10,7 @@ from support.simulation import id_of, simulated
 
 import ftray
 from ftray.base import system
-from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError
+from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.queue_channel import CALLS_BEFORE_OPENING
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -212,3 +212,36 @@ def test_the_result_of_a_consumer_is_not_reconstructed_from_other_items(cluster)
     with pytest.raises(ObjectReconstructionFailedError, match="has finished items of a queue"):
         ftray.get(ref)
     assert finish_next(queue) == 2
+
+
+@ftray.remote(num_cpus=0)
+def collect(queue, fatal_item, returns=True):
+    items = []
+    while queue.unfinished():
+        with queue.take() as item:
+            if item == fatal_item and not ftray.get_runtime_context().get_attempt_number():
+                die()
+            items.append(item)
+    return items if returns else None
+
+
+@ftray.remote(num_cpus=0)
+def collect_in_a_subtask_and_die(queue):
+    items = ftray.get(collect.remote(queue, None))
+    if not ftray.get_runtime_context().get_attempt_number():
+        die()
+    return items
+
+
+@simulated()
+def test_a_retried_consumer_returns_no_value_that_lacks_finished_items(cluster):
+    for ref in (
+        collect.remote(queue_with([1, 2, 3]), 2),
+        collect.remote(queue_with([1, 2, 3]), ftray.put(2)),
+        collect_in_a_subtask_and_die.remote(queue_with([1, 2, 3])),
+    ):
+        with pytest.raises(WorkerCrashedError, match="would be incomplete"):
+            ftray.get(ref)
+    assert ftray.get(collect.remote(queue_with([1, 2, 3]), 1)) == [1, 2, 3]
+    assert ftray.get(collect.remote(queue_with([1, 2, 3]), 2, returns=False)) is None
+    assert ftray.get(collect.options(max_retries=1).remote(queue_with([1, 2, 3]), 2)) == [2, 3]

@@ -266,7 +266,7 @@ class DependencyResolver:
                 task.ancestry,
             )
         else:
-            push = (PushTask if task.slices or task.ancestry or task.rerun else options.push_type)(
+            push = (PushTask if task.slices or task.ancestry or task.attempt or task.rerun else options.push_type)(
                 task.task_id,
                 task.function.function_id,
                 task.num_returns,
@@ -279,6 +279,8 @@ class DependencyResolver:
                 push.slices = task.slices
             if task.ancestry:
                 push.ancestry = task.ancestry
+            if task.attempt:
+                push.lacks_items = options.has_finished_items
         if task.rerun:
             push.envelopes = self._recovery.envelopes_for(task) or None
         header = encode(push)
@@ -294,6 +296,8 @@ class DependencyResolver:
         if task.actor is not None:
             push.actor_id = task.actor.actor_id
             push.rerun = task.rerun
+        else:
+            push.lacks_items = task.options.has_finished_items
         header = encode(push)
         payload = task.frame[header_end:]
         return PREFIX.pack(len(header), len(payload)) + header + payload
