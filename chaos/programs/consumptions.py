@@ -7,7 +7,7 @@ A block reports its items as its last action, and the step's result is the items
 finished or set aside. It may be finished again only after the end of the process that has finished it before.
 
 With `get`, the consumers have the default retries, and return their items. The step's result is all of these. It must
-have each item once, or be an error.
+have each item once, or be an error. With `collect`, they do the same in blocks of `take`.
 """
 
 from __future__ import annotations
@@ -62,8 +62,12 @@ def get_items(plan, depth):
         return ftray.get(ftray.remote(num_cpus=0)(get_items).remote(plan, depth - 1))
     queue = plan["queue"]
     items = []
+    while plan["method"] == "collect" and queue.unfinished():
+        with contextlib.suppress(Empty), queue.take_batch(plan["batch"], timeout=0.2) as got:
+            work_on(None, got, plan)
+            items += got
     with contextlib.suppress(Empty):
-        while True:
+        while plan["method"] == "get":
             if plan["is_async"]:
                 got = [asyncio.run(queue.get_async(block=False))]
             else:
@@ -73,7 +77,7 @@ def get_items(plan, depth):
     return items, bytes(plan["size"])
 
 
-def consumption(method, count, durable, max_attempts, home, consumers, depth, **plan):
+def consumption(count, durable, max_attempts, home, consumers, depth, **plan):
     here = ftray.get_runtime_context().get_node_id()
     others = [n["NodeID"] for n in ftray.nodes() if n["Alive"] and n["Resources"].get("CPU") and n["NodeID"] != here]
     nodes = [here, *others]
@@ -84,13 +88,14 @@ def consumption(method, count, durable, max_attempts, home, consumers, depth, **
     queue = plan["queue"] = Queue(0, on(home), durable=durable, max_attempts=max_attempts)
     try:
         queue.put_nowait_batch(range(count))
-        if method == "take":
+        if plan["method"] == "take":
             ftray.get([ftray.remote(max_retries=-1, **on(node))(take_items).remote(plan) for node in consumers])
             return tuple(failed.item for failed in queue.failed_items())
         refs = [ftray.remote(**on(node))(get_items).remote(plan, depth) for node in consumers]
         ftray.wait(refs, num_returns=len(refs), fetch_local=False)
         time.sleep(0.05)  # A stored result may be lost here.
         items = [item for got, _ in ftray.get(refs) for item in got]
+        items += [failed.item for failed in queue.failed_items()]
         return tuple(sorted(items + queue.get_nowait_batch(queue.qsize())))
     finally:
         queue.shutdown(force=True)
@@ -176,11 +181,11 @@ def _errors(step: s.Consumption, faults: FaultSummary) -> set[str]:
     has_deaths = faults.worker_kills or faults.node_deaths or faults.drains
     if faults.may_lose_all_copies or (has_deaths and not step.durable):
         errors.update((e.ACTOR_DIED, e.UNAVAILABLE))
-    if faults.in_turn >= e.CRASHES_FATAL or (step.method == "get" and has_deaths):
+    if faults.in_turn >= e.CRASHES_FATAL or (step.method != "take" and has_deaths):
         errors.add(e.CRASHED)
     if faults.memory_kills:
         errors.add(e.NO_MEMORY)
-    if step.method == "get" and step.padding and (faults.node_deaths or faults.corruptions):
+    if step.method != "take" and step.padding and (faults.node_deaths or faults.corruptions):
         errors.add(e.NOT_REBUILT)
     if faults.disk_full:
         errors.update(e.NO_ROOM)

@@ -542,7 +542,7 @@ class Relay(_Step, frozen=True):
         return range(self.id + 1, self.id + 2)
 
 
-QueueMethod = Literal["take", "get"]
+QueueMethod = Literal["take", "get", "collect"]
 
 
 class Consumption(_Step, frozen=True):

@@ -55,11 +55,12 @@ def release_instead_of_finishing_once():
     ("plant", "fields", "symptom"),
     [
         (partial(skip, Consumers, "note_get"), {"method": "get"}, "have lost the items"),
+        (partial(skip, Consumers, "note_get"), {"method": "collect"}, "have lost the items"),
         (partial(skip, Consumers, "watch"), {}, "hangs"),
         (finish_instead_of_releasing, {}, "have lost the items"),
         (release_instead_of_finishing_once, {}, "was finished again"),
     ],
-    ids=["retried get", "no watch", "no release", "no finish"],
+    ids=["retried get", "retried collector", "no watch", "no release", "no finish"],
 )
 def test_a_consumption_finds_a_mistake(plant, fields, symptom):
     assert symptom in run_scenario(scenario(**fields), prepare=plant).message
