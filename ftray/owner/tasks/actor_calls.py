@@ -140,8 +140,8 @@ class ActorCalls:
         self.durable: list[bytes] | None = None
         """The answered calls whose receipts a durable actor has yet to get; None if the actor is not durable."""
         self.unowned = False
-        """Whether no handle is left in this process. The record is then still watched for the references in the
-        constructor's arguments."""
+        """Whether no handle is left in this process. The channel then lingers, or the record is still watched for the
+        references in the constructor's arguments."""
         self.cut_off: dict[bytes, bool] = {}
         """The calls that were in flight when a link closed, and whether each needs a permit."""
         self.charges: Charges | None = None

@@ -150,8 +150,6 @@ class DurableMode:
         state = self._state
         self._run_recovered()
         while not state.exit_reason:
-            if len(self._receiver.pending) == MANY_CALLS + 1 and self.calls.batch:
-                host.poll(0)  # Otherwise the last calls of each read would be staged one by one.
             item = host.next_call()
             if item is None:
                 self._idle()
@@ -302,7 +300,8 @@ class DurableMode:
             return False
         if len(calls.batch) >= BATCH_MAX:
             return False
-        if len(self._receiver.pending) > MANY_CALLS or self._is_unawaited():
+        alike = len(calls.batch) if message.method == calls.batch[-1].message.method else 0
+        if alike + len(self._receiver.pending) > MANY_CALLS or self._is_unawaited():
             return True
         return len(self._log.state) > LARGE_STATE_BYTES and self._runner.logged is None
 

@@ -343,7 +343,8 @@ class Journal:
     def _forget(self, holder: Holder) -> None:
         del self.holders[holder.key], self._by_caller[holder.caller]
         self._stored.remove(holder.key)
-        self._remove([key for key in holder.held if not self._holders_of(key, self.entries[key])])
+        entries = self.entries
+        self._remove([x for x in holder.held if not (entries[x].repetitions and self._holders_of(x, entries[x]))])
         holder.held = {}
         holder.lost = {}
         for level_id, run in holder.runs.items():

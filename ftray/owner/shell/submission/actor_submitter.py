@@ -6,7 +6,8 @@ its creation). When the owner frees that object, the actor goes out of scope.
 
 Rules: calls in flight when the channel closes wait for the GCS to report the cause, so their error can name it. Replies
 from a dead process count: its channel is read to the end before its calls fail. At most `OUT_BYTES_MAX` of calls are
-buffered, so that a slow actor does not cost the caller its channel.
+buffered, so that a slow actor does not cost the caller its channel. A borrower's channel outlasts its last handle for
+a moment, since the next task often brings the handle again.
 """
 
 from __future__ import annotations
@@ -74,6 +75,8 @@ from ftray.owner.tasks.states import TAKEN
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
+LINGER_MS = 500.0
+"""The longest time for which a channel stays open without a handle."""
 RECHECK_MS = 2_000.0
 """How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
 
@@ -119,6 +122,7 @@ class ActorSubmitter:
         """For each restarting actor, how its last incarnation died."""
         self._exits: dict[bytes, ActorRecord] = {}
         """The records of actors that have exited, while their last replies may be on their way."""
+        self._lingering: set[ActorCalls] = set()
         self._out_bytes_max = OUT_BYTES_MAX
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self._constructor_errors = ConstructorErrors(objects.error_reports, self.calls)
@@ -134,6 +138,8 @@ class ActorSubmitter:
 
     def watch(self, actor_id: bytes, class_name: str) -> ActorCalls:
         """An actor's call queue. First use creates it and watches the actor's record."""
+        if (former := self.calls.get(actor_id)) in self._lingering and former.unowned:
+            self._gcs.client.read_news()  # Whoever has sent the handle may have killed the actor just before.
         calls = self.calls.get(actor_id)
         if calls is None:
             calls = ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
@@ -159,10 +165,25 @@ class ActorSubmitter:
         calls = self.calls.get(object_id[:TASK_ID_BYTES])
         if calls is None:
             self.handles.discard(object_id)
-        elif self.creation.on_handle_freed(calls):
+            return
+        calls.unowned = True
+        may_linger = calls.live and calls.actor_id not in self.creation.owned
+        if not self.creation.on_handle_freed(calls):
+            return
+        if not may_linger:
             self.forget(calls.actor_id)
-        else:
-            calls.unowned = True
+        elif calls not in self._lingering:
+            self._lingering.add(calls)
+            self._runtime.reactor.call_later(LINGER_MS, partial(self._end_linger, calls))
+
+    def _end_linger(self, calls: ActorCalls) -> None:
+        self._lingering.discard(calls)
+        if self._is_unneeded(calls) and not self._runtime.closed:
+            self.forget(calls.actor_id)
+            self._runtime.flush()
+
+    def _is_unneeded(self, calls: ActorCalls) -> bool:
+        return calls.unowned and self.calls.get(calls.actor_id) is calls and not self.creation.follows(calls.actor_id)
 
     def forget(self, actor_id: bytes) -> None:
         """Drops the state of an actor that is no longer needed here."""
@@ -551,7 +572,7 @@ class ActorSubmitter:
             self.creation.release_arguments(actor_id)
         if record.state == ActorState.ALIVE:
             self.creation.starting.discard(actor_id)
-        if calls.unowned and not self.creation.follows(actor_id):
+        if self._is_unneeded(calls):
             self.forget(actor_id)
 
     def _may_get_replies(self, calls: ActorCalls, record: ActorRecord) -> bool:
@@ -625,6 +646,8 @@ class ActorSubmitter:
             self._apply_exit(calls.actor_id)
             if calls.state != ALIVE:
                 self._fail_unanswered(calls)
+            elif calls in self._lingering and self._is_unneeded(calls):
+                self.forget(calls.actor_id)
             else:
                 self._liveness.lost(
                     calls.worker_id, calls.endpoint, reason, calls.node_id, again=partial(self._reconnect, calls, link)
