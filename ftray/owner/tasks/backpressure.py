@@ -8,7 +8,8 @@ waits for its result, it is no retry or reconstruction, and one of its pipelines
 - Its consumer has its next input already, will end sooner than a spill would take, or has a backlog of readers that
   wait only for work that is under way.
 
-Beyond its budget, a pipeline first gets what its oldest waiting reader lacks, since nothing is freed before that.
+Beyond its budget, a pipeline first gets what its oldest waiting reader lacks, since nothing is freed before that. Once
+the counted bytes exceed the stores, as in a shuffle, a running producer no longer stands for a consumer's next input.
 
 A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
 (`source_pauses.py`).
@@ -39,7 +40,7 @@ from ftray.owner.tasks.effects import (
 )
 from ftray.owner.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Line, Pipeline, Source
 from ftray.owner.tasks.queue import Rank
-from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.records import TaskRecord, submission_order
 from ftray.owner.tasks.source_pauses import SourcePauses
 from ftray.owner.tasks.states import QUEUED, SENT, THROTTLED, WAITING
 from ftray.owner.tasks.stored_results import StoredResults
@@ -309,7 +310,8 @@ class Backpressure:
         is_quick = is_source or _is_quick(producer, producer.function.output_bytes)
         next_readers = _next_readers(pipeline)
         is_needed_first = producer in self._held_inputs(next_readers[:1], producer)
-        if is_quick and pipeline.producers and not is_needed_first:
+        spills_anyway = self._bytes > self.stored.capacity_bytes
+        if is_quick and pipeline.producers and not (is_needed_first or spills_anyway):
             return True
         if pipeline.consumer.program_reads:
             is_long = producer.function.mean_us > 1000 * self.stall_after_ms
@@ -443,9 +445,13 @@ class Backpressure:
 
     def let_pass(self, task: TaskRecord) -> None:
         """Makes a throttled task QUEUED, and keeps it from being throttled again. The caller queues it."""
-        self._count_output(task, self.throttled[task].consumers)
+        self._count_output(task, self._consumers_of_held(task))
         self.take_out(task)
         self._tasks.move(task, QUEUED)
+
+    def _consumers_of_held(self, task: TaskRecord) -> tuple[Consumer, ...]:
+        """Those of its line may be out of date, because the stages behind it have been measured since."""
+        return tuple(dict.fromkeys(self.consumers.of_results(task) + self.throttled[task].consumers))
 
     def release(self) -> Iterator[tuple[TaskRecord, Rank]]:
         """Makes the tasks QUEUED that may start now, and lets sources go on. The caller queues the tasks."""
@@ -471,23 +477,25 @@ class Backpressure:
                 self.held[pipeline] = self.held.pop(pipeline)  # to the back
 
     def _release_tasks(self, line: Line) -> Iterator[tuple[TaskRecord, Rank]]:
-        """Releases a line's tasks. Beyond the budget it releases one task at a time, so that each finds a CPU while it
-        is still needed."""
+        """Releases a line's tasks. Beyond the budget it releases one task of a class at a time, so that each finds a
+        CPU while it is still needed."""
         if line.held_for.unread and not self.consumers.of_results(line.queue[0]):
             self._forget_unread(line.held_for)  # An iterator over its results has run dry.
         while line.queue:
             task = line.queue[0]
             rank = line.rank
-            if full := self._full_pipelines(line.consumers, task):
-                if line.released is not None and line.released.state is QUEUED:
-                    return
+            if full := self._full_pipelines(self._consumers_of_held(task), task):
+                busy = {x.cls for x in line.released if x.state is QUEUED}
                 needed = self._held_inputs(_next_readers(full[0])[:1], task)
-                task = next((x for x in needed if x in line.throttled and x.options.priority == rank[0]), task)
+                fit = (x for x in chain(needed, [task]) if x in line.throttled and x.options.priority == rank[0])
+                if (first := next((x for x in fit if x.cls not in busy), None)) is None:
+                    return
+                task = first
                 if (saturated := self._saturated(full, task)) is not None:
                     if saturated is not line.held_for:
                         self._hold_for(line, saturated)
                     return
-                line.released = task
+                line.released = [task, *(x for x in line.released if x.state is QUEUED)]
                 self._effects.append(_REVIEW)
             line.held_for.stall.on_progress()
             self.let_pass(task)
@@ -514,11 +522,14 @@ class Backpressure:
 
 
 def _next_readers(pipeline: Pipeline) -> list[TaskRecord]:
-    """The waiting work that the consumer runs next. An actor runs its calls in order. Of tasks, each running producer
-    may be about to make one ready."""
+    """The waiting work that the consumer runs next. An actor runs its calls in order. Of tasks, the oldest that lack
+    arguments come first, and each running producer may be about to make one ready."""
     if (calls := pipeline.consumer.actor) is not None and calls.queue:
         return [calls.queue[0]]
-    return list(islice(pipeline.waiting, len(pipeline.producers) + 2))
+    count = len(pipeline.producers) + 2
+    ends = (islice(end, count + SEARCHED_MAX) for end in (pipeline.waiting, reversed(pipeline.waiting)))
+    readers = dict.fromkeys(chain(*ends))
+    return sorted(readers, key=lambda task: (task.state is not WAITING, submission_order(task)))[:count]
 
 
 def _is_quick(task: TaskRecord, size_bytes: int) -> bool:

@@ -35,7 +35,7 @@ from ftray.base.ids import PUT_INDEX, TASK_ID_BYTES
 from ftray.owner.references.objects import IN_STORE
 from ftray.owner.references.table import Entry
 from ftray.owner.tasks.dispatch import ClassQueue, TaskDispatcher
-from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.records import TaskRecord, submission_order
 from ftray.owner.tasks.states import QUEUED, THROTTLED, WAITING
 
 FIRST_TIER: Final = 1
@@ -186,5 +186,4 @@ class TaskOrder:
 
 def make_urgent(task: TaskRecord) -> None:
     """Ranks a task before all tiers, by its age. If it is queued already, the caller promotes it."""
-    age = int(task.created_s * 1e6) << 32 | int.from_bytes(task.task_id[12:], "little")
-    task.tier = URGENT_TIERS[-1] - age
+    task.tier = URGENT_TIERS[-1] - submission_order(task)

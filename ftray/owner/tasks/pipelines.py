@@ -72,8 +72,8 @@ class Line(TaskQueue):
         self.consumers = consumers
         self.held_for = held_for
         self.throttled: set[TaskRecord] = set()
-        self.released: TaskRecord | None = None
-        """The last task that was let through although the store was full."""
+        self.released: list[TaskRecord] = []
+        """The latest tasks that were let through although the store was full, at most one of each class."""
 
     def has(self, task: TaskRecord) -> bool:
         return task in self.throttled
@@ -90,7 +90,7 @@ class Pipeline:
         """The lines and sources that are held for this pipeline."""
         self.ready: dict[TaskRecord, None] = {}
         self.waiting: dict[TaskRecord, None] = {}
-        """The readers, oldest first."""
+        """The readers, in the order in which they became so."""
         self.producers: dict[TaskRecord, None] = {}
         """The producers that have been let through, and have not ended."""
         self.size_bytes = 0

@@ -262,3 +262,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
 
     def next_attempt(self) -> None:
         self.attempt = self.last_attempt = max(self.attempt, self.last_attempt) + 1
+
+
+def submission_order(task: TaskRecord) -> int:
+    """A number below 2**96 that is smaller for a task that was submitted earlier."""
+    return int(task.created_s * 1e6) << 32 | int.from_bytes(task.task_id[12:], "little")
