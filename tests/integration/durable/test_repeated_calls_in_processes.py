@@ -20,7 +20,7 @@ class Total:
         return self.total
 
 
-@ftray.remote
+@ftray.remote(max_retries=1)
 def consume(queue, total):
     def add(amount):
         return ftray.get(total.add.remote(amount))

@@ -319,7 +319,7 @@ def test_a_retry_that_leaves_out_finished_work_reads_no_value_of_that(cluster, t
 
 @simulated()
 def test_each_item_of_a_queue_has_its_own_value(cluster):
-    @ftray.remote
+    @ftray.remote(max_retries=1)
     def consume(queue):
         totals = []
         for _ in range(queue.unfinished()):
