@@ -6,8 +6,8 @@ they are asked to commit. If the leader dies, the next one resends the unanswere
 
 Rules
 - A leader sends each request to a node once, unless the node reconnects.
-- A group that does not fit waits, with a reason, until more may be free. If nodes keep refusing it, it is retried with
-  backoff.
+- A group that does not fit waits, with a reason, until more may be free (`waiting_lines.py`). If nodes keep refusing
+  it, it is retried with backoff.
 - Groups that have lost bundles come first: `group_repair.py` chooses their nodes before any new group is considered.
 - A search scans all nodes, so with many nodes one `plan` considers few groups, and equal groups once. Skipped groups go
   first next time, so none starves.
@@ -15,6 +15,7 @@ Rules
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import groupby
 from math import inf
@@ -34,6 +35,7 @@ from ftray.gcs.state.managers import INFEASIBLE_AFTER_MS
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Bundle, BundleState, Change, GroupRecord, GroupState, Result, Table
+from ftray.gcs.state.waiting_lines import WaitingLines
 
 SEARCH_COST_MAX = 6_000
 """The search budget of one `plan`, in nodes times distinct bundles: about 20 ms."""
@@ -70,16 +72,14 @@ class _Tracked(msgspec.Struct, eq=False):
     """The group's entries in `Placement`."""
     offers: set[_Key] = set()
     reason: str = ""
-    kind: Hashable | None = None
-    """Cached `_kind`; None if stale."""
 
 
 class GroupManager:
     """Places, commits and returns bundles. `placement` belongs to the actor manager, which updates its nodes."""
 
     __slots__ = (
-        "_dirty", "_due_ms", "_infeasible_after_ms", "_search_due", "_search_ms", "_placement", "_queued", "_repair_ms",
-        "_repairs", "_seen", "_waiting", "_tracked",
+        "_dirty", "_infeasible_after_ms", "_search_ms", "_placement", "_queued", "_repair_ms", "_repairs", "_waiting",
+        "_tracked",
     )  # fmt: skip
 
     def __init__(
@@ -94,16 +94,10 @@ class GroupManager:
         self._infeasible_after_ms = infeasible_after_ms
         self._tracked: dict[bytes, _Tracked] = {}
         self._dirty: dict[bytes, None] = {}
-        self._waiting: dict[bytes, None] = {}
+        self._waiting = WaitingLines(placement)
         """Groups that have found no nodes, or whose next attempt is delayed."""
-        self._search_due: dict[bytes, None] = {}
-        """The waiting groups that are due for a search."""
         self._search_ms = 0.0
         """The earliest next search, after the budget was exceeded."""
-        self._due_ms: float | None = None
-        """The earliest timer of the other groups in `_waiting`; None if stale."""
-        self._seen = -1
-        """`Placement.changes` when all waiting groups were last queued for a search."""
         self._queued: list[Effect] = []
         self._repairs = GroupRepairs(placement, preempts)
         self._repair_ms = 0.0
@@ -194,14 +188,11 @@ class GroupManager:
             self._placement.withdraw(key)
         tracked.holds = set(held)
         tracked.offers = offered
-        tracked.kind = None
         self._dirty[group_id] = None
 
     def _forget(self, group_id: bytes) -> None:
         self._tracked.pop(group_id, None)
-        self._waiting.pop(group_id, None)
-        self._search_due.pop(group_id, None)
-        self._due_ms = None
+        self._waiting.leave(group_id)
 
     # --- plan ---------------------------------------------------------------------------------------------------------
 
@@ -211,7 +202,7 @@ class GroupManager:
         if self._repair_ms <= now_ms and self._repairs.advance(state, now_ms, SEARCH_COST_MAX):
             # The pause after a long pass lets new groups have a turn before the next pass starts.
             self._repair_ms = now_ms + SEARCH_RETRY_MS if resumed or self._repairs.busy else 0.0
-            self._search_due.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
+            self._waiting.due.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
 
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
@@ -219,6 +210,7 @@ class GroupManager:
         effects = self._queued + self._repairs.effects
         self._queued = []
         self._repairs.effects = []
+        self._waiting.collect(now_ms)
         dirty, self._dirty = self._dirty, {}
         for group_id in dirty:
             group = state.group(group_id)
@@ -226,32 +218,15 @@ class GroupManager:
                 self._forget(group_id)
             elif group_id in self._tracked:
                 self._reconcile(group, self._tracked[group_id], now_ms, effects)
-        if self._placement.changes != self._seen:
-            self._seen = self._placement.changes
-            self._search_due.update(self._waiting)
-            self._due_ms = None
-        if self._next_due_ms() <= now_ms:
-            self._search_due.update(dict.fromkeys(each for each in self._waiting if self._wake_ms(each) <= now_ms))
-            self._due_ms = None
-        if self._search_due and self._search_ms <= now_ms:
+        if self._waiting.due and self._search_ms <= now_ms:
             self._place_some(state, now_ms, effects)
         return effects
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
         repair_ms = self._repair_ms if self._repairs.busy else max(self._repair_ms, self._repairs.next_wake_ms())
-        wake_ms = min(repair_ms, self._next_due_ms(), self._search_ms if self._search_due else inf)
+        wake_ms = min(repair_ms, self._waiting.next_wake_ms(), self._search_ms if self._waiting.due else inf)
         return wake_ms if wake_ms < inf else None
-
-    def _next_due_ms(self) -> float:
-        if self._due_ms is None:
-            waiting = (self._wake_ms(each) for each in self._waiting if each not in self._search_due)
-            self._due_ms = min(waiting, default=inf)
-        return self._due_ms
-
-    def _wake_ms(self, group_id: bytes) -> float:
-        tracked = self._tracked[group_id]
-        return min(tracked.due_ms or inf, inf if tracked.report_ms is None else tracked.report_ms)
 
     def pending_reason(self, group_id: bytes) -> str:
         """A human-readable reason why the group's creation or removal is pending; empty if none."""
@@ -266,9 +241,7 @@ class GroupManager:
         if group.state in WAITING_GROUP and not group.leftovers:
             self._wait(group, tracked, now_ms)
             return
-        self._waiting.pop(group.group_id, None)
-        self._search_due.pop(group.group_id, None)
-        self._due_ms = None
+        self._waiting.leave(group.group_id)
         if group.state in (GroupState.COMMITTING, GroupState.CREATED):
             tracked.failures = 0
         tracked.reason = _reason(group, needed)
@@ -308,38 +281,35 @@ class GroupManager:
         elif group.missing and group.missing == tracked.reason and group.group_id in self._waiting:
             # the reason is recorded, and nothing else has changed
             tracked.report_ms = None
-            self._due_ms = None
+            self._waiting.set_timer(group.group_id, tracked.due_ms or inf)
             return
-        self._waiting[group.group_id] = None
-        self._search_due[group.group_id] = None
+        self._waiting.due[group.group_id] = None
 
     def _place_some(self, state: GcsState, now_ms: float, effects: list[Effect]) -> None:
         """Searches nodes for as many due groups as the budget allows."""
         no_room: dict[Hashable, str] = {}
         claimed = self._repairs.has_claims()
         cost = 0
-        self._due_ms = None
-        for group_id in list(self._search_due):
+        due = self._waiting.due
+        skipped: dict[bytes, None] = {}
+        while due:
+            group_id, _ = due.popitem(last=False)
             group = state.group(group_id)
             tracked = self._tracked[group_id]
-            if group is None or group.state not in WAITING_GROUP or group_id in self._dirty:
-                del self._search_due[group_id]  # changed: reconsidered when the change is handled
-                continue
+            if group is None or group.state not in WAITING_GROUP:
+                continue  # changed: reconsidered when the change is handled
             if tracked.due_ms > now_ms:
-                del self._search_due[group_id]
+                self._waiting.wait(group_id, group_id, {}, tracked.due_ms)
                 continue
             nodes = self._repairs.take(group_id)
             if nodes is not None:
                 self._propose(group, tracked, nodes, effects)
                 continue
-            if self._repairs.busy:
-                continue
-            if tracked.kind is None:
-                tracked.kind = _kind(group)
-            kind = tracked.kind
+            kind = _kind(group)
             lacks = no_room.get(kind)
             if lacks is None:
-                if cost >= SEARCH_COST_MAX:
+                if self._repairs.busy or cost >= SEARCH_COST_MAX:
+                    skipped[group_id] = None
                     continue
                 look = search_cost(self._placement, group)
                 nodes = None if group.made else choose_nodes(self._placement, group)
@@ -348,12 +318,14 @@ class GroupManager:
                     self._propose(group, tracked, nodes, effects)
                     continue
                 lacks = no_room[kind] = missing(self._placement, group)
-            del self._search_due[group_id]
             tracked.due_ms = 0.0
             self._report_unplaced(group, tracked, lacks, now_ms, effects)
+            report_ms = inf if tracked.report_ms is None else tracked.report_ms
+            self._waiting.wait(group_id, kind, {} if group.made else _units_of(group), report_ms)
             if claimed and not lacks and not group.made:
                 tracked.reason += "; placement groups that have lost bundles are repaired first"
-        self._search_ms = now_ms + SEARCH_RETRY_MS if self._search_due else 0.0
+        due.update(skipped)
+        self._search_ms = now_ms + SEARCH_RETRY_MS if due else 0.0
 
     def _propose(self, group: GroupRecord, tracked: _Tracked, nodes: dict[int, bytes], effects: list[Effect]) -> None:
         tracked.proposed = group.attempt
@@ -365,8 +337,7 @@ class GroupManager:
             key = (group.group_id, index, group.attempt)
             self._placement.hold(key, node_id, to_units(group.bundles[index].resources))
             tracked.holds.add(key)
-        del self._search_due[group.group_id]
-        self._waiting.pop(group.group_id, None)
+        self._waiting.leave(group.group_id)
         effects.append(Submit(GroupPlacing(group.group_id, group.attempt, nodes)))
 
     def _report_unplaced(
@@ -411,6 +382,13 @@ def _kind(group: GroupRecord) -> Hashable:
     """Given one `Placement`, groups of the same kind all fit or all don't."""
     bundles = tuple((bundle.node_id, tuple(sorted(bundle.resources.items())), bundle.where) for bundle in group.bundles)
     return group.strategy, group.made, bundles
+
+
+def _units_of(group: GroupRecord) -> Counter[str]:
+    units: Counter[str] = Counter()
+    for bundle in group.bundles:
+        units.update(to_units(bundle.resources))
+    return units
 
 
 def _reason(group: GroupRecord, needed: dict[NodeRequest, Effect]) -> str:

@@ -38,7 +38,6 @@ from ftray.gcs.state.tables import (
     ActorState,
     Change,
     DeathKind,
-    GroupRecord,
     GroupState,
     JobRecord,
     JobState,
@@ -47,6 +46,7 @@ from ftray.gcs.state.tables import (
     Result,
     Table,
 )
+from ftray.gcs.state.waiting_lines import WaitingLines
 
 INFEASIBLE_AFTER_MS = 2_000
 QUICK_FAILURE_MS = 300
@@ -92,8 +92,8 @@ class ActorManager:
     """Places actors, and asks nodes to start and stop them."""
 
     __slots__ = (
-        "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked", "_wake_at_ms", "is_connected", "_bare_heads", "_fatal",
+        "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_changed_groups", "_waiting", "_tracked",
+        "is_connected", "_bare_heads", "_fatal",
     )  # fmt: skip
 
     def __init__(
@@ -112,14 +112,9 @@ class ActorManager:
         self._lost = LostResources()
         self._tracked: dict[bytes, _Tracked] = {}
         self._dirty: dict[bytes, None] = {}
-        self._waiting: dict[bytes, None] = {}
+        self._waiting = WaitingLines(self.placement)
         """Actors that did not fit, or whose restart is delayed."""
-        self._wake_at_ms: float | None = None
-        """The earliest timer in `_waiting` after the last plan; infinite if there is none, None if stale."""
-        self._capacity_freed = False
-        """More resources may be free since `_waiting` was last scanned."""
-        self._seen = 0
-        """`Placement.changes` at that scan; bundles share the placement."""
+        self._changed_groups: dict[bytes, None] = {}
         self._queued: list[Effect] = []
         self._bare_heads: tuple[str, ...] | None = None
         """None after a node's record has changed."""
@@ -139,8 +134,8 @@ class ActorManager:
                 assert change.record is None or isinstance(change.record, NodeRecord)
                 self._on_node(change.key, change.record)
                 self._bare_heads = None
-            elif isinstance(change.record, GroupRecord) and change.record.state is GroupState.REMOVED:
-                self._capacity_freed = True  # actors that wait for it never will be placed
+            elif change.table is Table.PLACEMENT_GROUPS:
+                self._changed_groups[change.key] = None
 
     def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """A node's available resources, from a heartbeat. Used to rank nodes, and lost with the leader."""
@@ -149,7 +144,7 @@ class ActorManager:
     def set_launchable(self, types: tuple[Launchable, ...]) -> None:
         """Actors that one of the autoscaler's node types fits wait for it."""
         self._lost.launchable = types
-        self._capacity_freed = True
+        self._waiting.on_freed(None)
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan.
@@ -163,7 +158,7 @@ class ActorManager:
             tracked = self._tracked.get(command.actor_id)
             if tracked is not None and tracked.proposed == command.incarnation:
                 tracked.proposed = -1
-                self._capacity_freed |= self.placement.release(command.actor_id)
+                self.placement.release(command.actor_id)
                 self._dirty[command.actor_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, hosted: Sequence[tuple[bytes, int]]) -> None:
@@ -171,9 +166,8 @@ class ActorManager:
 
         Earlier requests are resent, unwanted actors are stopped, and missing ones are reported dead.
         """
-        # A durable actor may have waited for it.
         here = set(hosted)
-        self._capacity_freed = True
+        self._waiting.on_freed(None)  # A durable actor may have waited for it.
         store = state.store
         for actor in store.actors_on(node_id):
             if actor.state is ActorState.ALIVE and (actor.actor_id, actor.incarnation) not in here:
@@ -209,19 +203,19 @@ class ActorManager:
             self.placement.drop_node(node_id)
             if node is not None:
                 self._lost.on_node(node)
-        self._capacity_freed = True  # A node that left may also have made actors infeasible.
+        self._waiting.on_freed(None)  # A node that left may also have made actors infeasible.
 
     def _on_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
         self._fatal.on_actor(actor_id, actor)
         if actor is not None and actor.state in ON_NODE:
             self.placement.hold(actor_id, actor.node_id, to_units(actor.resources))
         elif actor is None or not self._is_proposed(actor):
-            self._capacity_freed |= self.placement.release(actor_id)
+            self.placement.release(actor_id)
         last_life = actor_id + b"/last"
         if actor is not None and actor.leftover is not None:
             self.placement.hold(last_life, actor.leftover.node_id, to_units(actor.resources))
         else:
-            self._capacity_freed |= self.placement.release(last_life)
+            self.placement.release(last_life)
         if actor is None:
             self._forget(actor_id)
         else:
@@ -234,9 +228,8 @@ class ActorManager:
 
     def _forget(self, actor_id: bytes) -> None:
         self._tracked.pop(actor_id, None)
-        self._wake_at_ms = None
         self._dirty.pop(actor_id, None)
-        self._waiting.pop(actor_id, None)
+        self._waiting.leave(actor_id)
 
     # --- plan --------------------------------------------------------------------------------------------------------
 
@@ -245,16 +238,16 @@ class ActorManager:
         effects, self._queued = self._queued, []
         self._fatal.tick(now_ms)
         no_room: dict[Shape, str] = {}  # with `Placement.missing`
-        to_reconcile: dict[bytes, None] = {}
-        room = self._capacity_freed or self.placement.changes != self._seen
-        if self._waiting and (room or self._is_due(now_ms)):
-            to_reconcile.update(self._waiting)
-        self._capacity_freed = False
-        self._seen = self.placement.changes
-        to_reconcile.update(self._dirty)
+        due = self._waiting.due
+        self._waiting.collect(now_ms)
+        for group_id in self._changed_groups:
+            actors = state.store.actors_in_group(group_id)
+            due.update((actor.actor_id, None) for actor in actors if actor.actor_id in self._waiting)
+        due.update(self._dirty)
+        self._changed_groups.clear()
         self._dirty.clear()
-        for actor_id in to_reconcile:
-            self._wake_at_ms = None
+        while due:
+            actor_id, _ = due.popitem(last=False)
             actor = state.store.actors.get(actor_id)
             if actor is None or (actor.state is ActorState.DEAD and actor.leftover is None):
                 self._forget(actor_id)
@@ -267,9 +260,8 @@ class ActorManager:
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
-        if self._wake_at_ms is None:
-            self._wake_at_ms = min((self._wake_ms(self._tracked[each]) for each in self._waiting), default=inf)
-        return self._wake_at_ms if self._wake_at_ms < inf else None
+        wake_ms = self._waiting.next_wake_ms()
+        return wake_ms if wake_ms < inf else None
 
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""
@@ -279,11 +271,7 @@ class ActorManager:
     def _wake_ms(self, tracked: _Tracked) -> float:
         if tracked.infeasible_ms is not None:
             return inf if tracked.reported else tracked.infeasible_ms + self._infeasible_after_ms
-        return tracked.due_ms or tracked.sick_until_ms
-
-    def _is_due(self, now_ms: float) -> bool:
-        wake_ms = self.next_wake_ms()
-        return wake_ms is not None and wake_ms <= now_ms
+        return tracked.sick_until_ms
 
     def _reconcile(
         self, state: GcsState, actor: ActorRecord, tracked: _Tracked, now_ms: float, no_room: dict[Shape, str]
@@ -329,7 +317,7 @@ class ActorManager:
             tracked.has_run = True
             if tracked.alive_ms is None:
                 tracked.alive_ms = now_ms
-        self._waiting.pop(actor.actor_id, None)
+        self._waiting.leave(actor.actor_id)
 
     def _place(
         self, state: GcsState, actor: ActorRecord, tracked: _Tracked, now_ms: float, no_room: dict[Shape, str]
@@ -345,7 +333,7 @@ class ActorManager:
             tracked.sick.clear()
             tracked.sick_until_ms = inf
         if verdict := self._fatal.verdict(actor, now_ms):
-            self._waiting.pop(actor.actor_id, None)
+            self._waiting.leave(actor.actor_id)
             if tracked.durable:  # It is parked if it has a state.
                 yield ReportInfeasible(actor.actor_id, actor.incarnation, verdict)
             else:
@@ -354,12 +342,12 @@ class ActorManager:
         if self._fatal.awaits_trial(actor.actor_id, now_ms):
             tracked.reason = "has lost several nodes while it started, and waits to start apart from other such actors"
             tracked.due_ms = now_ms + REVIEW_MS
-            self._waiting[actor.actor_id] = None
+            self._waiting.wait(actor.actor_id, actor.actor_id, {}, tracked.due_ms)
             return
         if tracked.due_ms > now_ms:
             count = actor.failed_loads or tracked.quick_failures
             tracked.reason = f"failed {count} times right after its start: the next start is delayed"
-            self._waiting[actor.actor_id] = None
+            self._waiting.wait(actor.actor_id, actor.actor_id, {}, tracked.due_ms)
             return
         tracked.due_ms = 0.0
         asked = to_units(actor.resources)
@@ -382,14 +370,14 @@ class ActorManager:
             tracked.reported = False
             tracked.reason = "is being placed"
             self.placement.hold(actor.actor_id, node_id, asked)
-            self._waiting.pop(actor.actor_id, None)
+            self._waiting.leave(actor.actor_id)
             self._fatal.on_placed(actor.actor_id, node_id, now_ms)
             yield Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id))
             return
         if shape not in no_room:
             no_room[shape] = self.placement.missing(asked, wanted)
-        self._waiting[actor.actor_id] = None
         yield from self._explain_wait(state, actor, tracked, asked, no_room[shape], now_ms)
+        self._waiting.wait(actor.actor_id, (shape, tracked.durable), asked, self._wake_ms(tracked))
 
     def _choose_node(
         self, actor: ActorRecord, asked: dict[str, int], where: Where | None, wanted: Where | None

@@ -22,7 +22,7 @@ Rejected: two random choices (needs randomness, and ignores most of the order ab
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 
 from ftray.base.wire.placement import LabelRule, Where, is_driver_node, labels_of
@@ -167,7 +167,7 @@ class _Ranking:
 class Placement:
     """The resources of live nodes, and the holds of actors and bundles."""
 
-    __slots__ = ("_holds", "_nodes", "_offers", "_rankings", "_silent", "changes")
+    __slots__ = ("_holds", "_nodes", "_offers", "_rankings", "_silent", "changes", "watchers")
 
     def __init__(self) -> None:
         self._nodes: dict[bytes, _Node] = {}
@@ -178,6 +178,13 @@ class Placement:
         self._silent: set[bytes] = set()
         self.changes = 0
         """Incremented when resources may have been freed or offers withdrawn, so waiting work is reconsidered."""
+        self.watchers: list[Callable[[Iterable[str] | None], None]] = []
+        """Each is called at such a change with the names of the resources, or with None if the nodes have changed."""
+
+    def _on_changed(self, resources: Iterable[str] | None = None) -> None:
+        self.changes += 1
+        for watcher in self.watchers:
+            watcher(resources)
 
     def set_node(self, node_id: bytes, resources: Mapping[str, float], labels: Mapping[str, str] | None = None) -> None:
         """A live node with these totals, new or changed."""
@@ -186,7 +193,7 @@ class Placement:
         node = self._nodes.get(node_id)
         if node is not None and node.own == own and node.labels == labels:
             return
-        self.changes += 1
+        self._on_changed()
         self._rankings.clear()
         if node is None:
             self._nodes[node_id] = node = _Node(own)
@@ -203,7 +210,7 @@ class Placement:
     def drop_node(self, node_id: bytes) -> None:
         self._silent.discard(node_id)
         if self._nodes.pop(node_id, None) is not None:
-            self.changes += 1
+            self._on_changed()
             self._rankings.clear()
 
     def report(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
@@ -213,7 +220,7 @@ class Placement:
             reported = {} if avoided else to_units(available)
             if avoided != node.avoided:
                 self._rankings.clear()
-                self.changes += 1
+                self._on_changed()
             if node.silent or reported != node.reported or avoided != node.avoided:
                 node.reported = reported
                 node.avoided = avoided
@@ -221,7 +228,7 @@ class Placement:
             if node.silent:
                 node.silent = False
                 self._silent.remove(node_id)
-                self.changes += 1
+                self._on_changed()
 
     def shunned(self) -> Iterator[bytes]:
         """The nodes that are silent or ask to be avoided."""
@@ -233,7 +240,7 @@ class Placement:
         if node is not None and node.leaving != leaving:
             node.leaving = leaving
             self._rankings.clear()
-            self.changes += 1
+            self._on_changed()
 
     def silence(self, node_id: bytes) -> None:
         """Marks the node silent: it gets no new work until it reports."""
@@ -272,7 +279,7 @@ class Placement:
         held = self._holds.pop(holder, None)
         if held is None:
             return False
-        self.changes += 1
+        self._on_changed(held[1])
         node = self._nodes.get(held[0])
         if node is not None:
             node.count(held[1], -1)
@@ -282,7 +289,7 @@ class Placement:
     def offer(self, bundle: Hashable, node_id: bytes, offered: dict[str, int]) -> None:
         """A committed bundle offers these resources on the node, besides what the node has."""
         if bundle not in self._offers:
-            self.changes += 1
+            self._on_changed(offered)
             self._offers[bundle] = (node_id, offered)
             node = self._nodes.get(node_id)
             if node is not None:
@@ -292,7 +299,7 @@ class Placement:
     def withdraw(self, bundle: Hashable) -> None:
         was = self._offers.pop(bundle, None)
         if was is not None:
-            self.changes += 1
+            self._on_changed(was[1])
             node = self._nodes.get(was[0])
             if node is not None:
                 _add(node.total, was[1], -1)
@@ -362,6 +369,11 @@ class Placement:
             return f"{need or 'nothing'} is needed on one node, and there is no live node"
         have = ", ".join(f"{show_units(self._most(name))} {name}" for name in sorted(asked))
         return f"{need} is needed on one node; the most that any of {len(self._nodes)} live nodes has is {have}"
+
+    def lacks(self, name: str, units: int) -> bool:
+        """Whether all nodes that take work have fewer units free together."""
+        nodes = (node for node in self._nodes.values() if not (node.silent or node.leaving))
+        return sum(max(0, node.total.get(name, 0) - node.used.get(name, 0)) for node in nodes) < units
 
     def _most(self, name: str) -> int:
         return max(node.total.get(name, 0) for node in self._nodes.values())

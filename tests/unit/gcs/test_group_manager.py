@@ -301,11 +301,11 @@ def test_no_search_runs_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -
     assert found == 100  # and once more each, to report the missing resources
     assert leader.groups.next_wake_ms() is None
 
-    class Unread(dict[bytes, None]):
+    class Unread(dict[bytes, Any]):
         def __iter__(self) -> Any:
             raise AssertionError("all who wait are looked at")
 
-    monkeypatch.setattr(leader.groups, "_waiting", Unread(leader.groups._waiting))
+    monkeypatch.setattr(leader.groups._waiting, "_places", Unread(leader.groups._waiting._places))
     for number in range(5):
         leader.do(c.KvPut("ns", b"k", b"%d" % number))
         leader.do(c.RegisterActor(ident(f"a{number}"), JOB, None, b"", "X", detached=True))
@@ -359,3 +359,18 @@ def test_equal_groups_share_one_search() -> None:
         leader.create(ident(f"g{number}"), 2.0)
     leader.groups.plan(leader.state, leader.now_ms)
     assert all(leader.groups.pending_reason(ident(f"g{number}")) for number in range(100))
+
+
+@pytest.mark.parametrize("count", [5, 50])
+def test_a_removal_causes_two_searches_however_many_groups_wait(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    leader = Leader(1)
+    names = [ident(f"g{number}") for number in range(count)]
+    for name in names:
+        leader.create(name, 1)
+    leader.answer(leader.plan())
+    looks = Looks(monkeypatch)
+    for removed in (names[1], names[0]):
+        leader.do(c.RemoveGroup(removed))
+    leader.answer(leader.plan())
+    assert leader.group(names[2]).state is GroupState.CREATED
+    assert set(looks.groups) == {names[2], names[3]}

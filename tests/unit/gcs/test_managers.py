@@ -278,7 +278,7 @@ def test_actors_that_are_gone_leave_nothing_behind() -> None:
     leader.plan()
     leader.do(c.WorkerDied(leader.start(), N1, CAUSE))
     leader.plan()
-    assert leader.actors._tracked == {} and leader.actors._waiting == {} and leader.actors._dirty == {}
+    assert leader.actors._tracked == {} and not leader.actors._waiting and leader.actors._dirty == {}
     assert leader.actors.placement.used(N1) == {}
 
 
