@@ -138,7 +138,7 @@ class ActorCallsMachine(RuleBasedStateMachine):
     def pump(self) -> None:
         went = []
         if self.calls.charges is not None:
-            self.calls.refund(self.calls.charges, lambda task_id: True)
+            self.calls.refund(self.calls.charges, lambda task: True)
         while (task := self.calls.take()) is not None or self.calls.permit is PermitState.WANTED:
             if task is None:
                 self.calls.on_permit_answered(1)

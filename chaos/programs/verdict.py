@@ -240,6 +240,8 @@ class _Case:
         planned = self._expectations.planned_retries(call) + self._restarts(call.actor)
         if call.recut:  # A retry's items cannot replace lost ones that it has skipped, so each may cost another run.
             planned += call.count * self._faults.node_deaths
+        if call.actor and budget > 0:
+            budget += self._faults.node_deaths  # Lost nodes have a budget of their own.
         limit = self._limit(budget, planned)
         return limit and limit * (2 if call.kind == "straggler" else 1)  # each attempt may have a backup
 

@@ -137,7 +137,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     task_max_retries: int = 3
     """The default `max_retries` of tasks; -1 is unlimited."""
     task_node_retries: int = 100
-    """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
+    """Retries after the loss of a node, for tasks without `max_retries` and calls with retries; -1 is unlimited."""
     fatal_node_losses: int = 5
     """A constructor, or a task without `max_retries`, fails when it appears to have killed this many nodes; 0 means
     never."""

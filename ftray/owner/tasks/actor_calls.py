@@ -11,10 +11,11 @@ When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or
 incarnation. Retried calls precede them, in their original order. Once the actor is known not to be alive, nothing is
 pushed, even if its channel is still open: replies from the old process would be useless.
 
-A call gets its retry back if the actor's node shows that it had not started. The other retries with a limit are sent
-one at a time, each with a *permit* from the actor (`actor_host/permits.py`), so that a call which crashes it again is
-the only one in flight. The calls of a concurrent actor take turns only once they are cut off a second time, or for a
-last attempt, because permits cost it its concurrency.
+A call gets its retry back if it was not at fault: the actor's node shows that it had not started, or that node was
+lost. The other retries with a limit are sent one at a time, each with a *permit* from the actor
+(`actor_host/permits.py`), so that a call which crashes it again is the only one in flight. The calls of a concurrent
+actor take turns only once they are cut off a second time, or for a last attempt, because permits cost it its
+concurrency.
 
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
 calls when the actor restarts (they have had no effect yet).
@@ -29,6 +30,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from ftray.base.fatal_work import Loss
 from ftray.owner.tasks.records import TaskRecord
 from ftray.owner.tasks.states import QUEUED, SENT, SETTLING, TAKEN, WAITING, TaskState
 from ftray.owner.tasks.table import TaskTable
@@ -62,7 +64,10 @@ class Charges(Struct, eq=False):
     task_ids: list[bytes]
     earlier: set[bytes]
     """The calls among `task_ids` that had been cut off before."""
-    is_asked: bool = False
+    loss: Loss | None = None
+    """How the attempts ended, should the node turn out to be lost. The shell sets it when it asks which had started."""
+    is_answered: bool = False
+    """Whether it is known which calls had started, or why the process ended. Until then none goes to another one."""
 
 
 class Lane:
@@ -145,8 +150,7 @@ class ActorCalls:
         self.cut_off: dict[bytes, bool] = {}
         """The calls that were in flight when a link closed, and whether each needs a permit."""
         self.charges: Charges | None = None
-        """The calls that have paid for a closed link. None goes to another process until it is known which had
-        started."""
+        """The calls that have paid for the latest closed link."""
         self._process = b"", b""
         """The worker and node that the link leads to."""
         self.permit = PermitState.NONE
@@ -271,7 +275,7 @@ class ActorCalls:
 
     def _use_permit(self, task: TaskRecord) -> bool:
         """Returns whether the call may be sent now."""
-        if self.charges is not None and self.charges.worker_id != self.worker_id:
+        if self.charges is not None and not self.charges.is_answered and self.charges.worker_id != self.worker_id:
             return False
         if not self.cut_off.get(task.task_id):
             return True
@@ -325,21 +329,25 @@ class ActorCalls:
             self.charges = Charges(*self._process, task_ids, self.cut_off.keys() & task_ids)
             self.cut_off.update(dict.fromkeys(task_ids, needs_permits))
 
-    def refund(self, charges: Charges, may_have_started: Callable[[bytes], bool]) -> None:
-        """Gives the unstarted calls their retries back. A second call for these charges does nothing."""
-        if self.charges is charges:
-            self.charges = None
+    def refund(self, charges: Charges, is_at_fault: Callable[[TaskRecord], bool]) -> list[TaskRecord]:
+        """Gives the calls that were not at fault their retries back, once. Returns them."""
+        charges.is_answered = True
+        task_ids, charges.task_ids = charges.task_ids, []
+        refunded = []
         is_behind_all_permits = True
-        while charges.task_ids:
-            task = self.tasks.by_id.get(charges.task_ids.pop())
-            if task is None or task.saved_retries is not None or may_have_started(task.task_id):
+        for task_id in reversed(task_ids):
+            task = self.tasks.by_id.get(task_id)
+            if task is None or task.saved_retries is not None or is_at_fault(task):
+                charges.task_ids.append(task_id)
                 is_behind_all_permits = False
                 continue
             task.refund_node_retry()
-            task.unstarted += 1
-            is_behind_all_permits = is_behind_all_permits and task.task_id not in charges.earlier
+            refunded.append(task)
+            is_behind_all_permits = is_behind_all_permits and task_id not in charges.earlier
             if is_behind_all_permits:
-                self.cut_off.pop(task.task_id, None)
+                self.cut_off.pop(task_id, None)
+        charges.task_ids.reverse()
+        return refunded
 
     # --- connections and restarts ------------------------------------------------------------------------------------
 

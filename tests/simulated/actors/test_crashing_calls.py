@@ -179,3 +179,22 @@ def test_only_the_error_of_a_crash_advises_restarts(cluster):
     assert error_after(ftray.kill).endswith("killed by ftray.kill. The actor is dead, and is not restarted.")
     assert "is not restarted" in error_after(lambda actor: actor.run.remote(ftray.exit_actor))
     assert "max_restarts" in error_after(lambda actor: actor.run.remote(lambda: system.exit_now(1)))
+
+
+@pytest.mark.parametrize("cls", [Parser, AsyncParser])
+@pytest.mark.parametrize(("budget", "fails"), [(2, False), (0, True)])
+def test_lost_nodes_have_a_budget_of_their_own(tmp_path, cls, budget, fails):
+    @simulated(nodes=1, settings={"task_node_retries": budget})
+    def run(cluster):
+        parser = start(cls, tmp_path / "log", (), num_cpus=1)
+        refs = {item: parser.parse.remote(item, 1.0) for item in range(3)}
+        at_once = 3 if cls is AsyncParser else 1
+        for loss in (1, 2):
+            wait_until(lambda: starts(tmp_path / "log").count(0) == loss, 30, "the calls run")  # noqa: B023
+            time.sleep(0.5)
+            assert not budget or len(starts(tmp_path / "log")) == loss * at_once
+            cluster.kill_node(cluster.nodes[0])
+            cluster.add_node()
+        assert (0 in failed_among(refs)) is fails
+
+    run()

@@ -150,10 +150,11 @@ def test_a_fatal_constructor_fails_alone(cluster, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "nodes"), [({"max_restarts": -1, "max_task_retries": 1}, 2), ({"durable": True}, 5)]
+    ("options", "nodes"), [({"max_restarts": -1, "max_task_retries": 1}, 6), ({"durable": True}, 5)]
 )
 @simulated(cpus=1)
 def test_a_fatal_call_fails_alone(cluster, tmp_path, options, nodes):
+    """From the fifth node on, each loss counts against a limit."""
     model = Model.options(**options).remote()
     refs = [model.run.remote(tmp_path if index == 2 else None) for index in range(5)]
     assert serve(cluster, tmp_path, refs, 1) == nodes

@@ -528,6 +528,7 @@ class ActorSubmitter:
                     self._peers.decline(*former, calls.awaited_results())
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
+            self._cut_off.on_restarted(calls, record.cause)
             calls.unread = []
             self._tasks.history.forget_actor(actor_id)
             calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
