@@ -31,9 +31,9 @@ class World:
     def submit(self, memory: int, cpus: float = 1.0, solo: bool = False) -> None:
         self.count += 1
         cls = self.owner.class_for((memory, cpus), {"CPU": cpus, "memory": float(memory)}, "f")
-        self.owner.join_siblings(cls)
+        self.owner.join_siblings(cls, True)
         task = self.tasks[b"%d" % self.count] = TaskRecord(b"%d" % self.count, self.function, 1, 3, cls=cls, solo=solo)
-        self.owner.enqueue_new(task)
+        self.owner.enqueue(task)
 
     def talk(self) -> None:
         owner = self.owner
@@ -41,6 +41,7 @@ class World:
         changes = take_changes(owner)
         for cls in changes.demands.values():
             node.set_demand(b"o", cls.class_id, cls.want, cls.resources)
+            cls.declared = True
         for lease_id in changes.returns:
             node.end_lease(lease_id)
         for lease_id, amounts in changes.shrunk.items():
@@ -137,3 +138,4 @@ def test_short_tasks_need_few_leases(amounts: list[int]) -> None:
             break
     assert not world.tasks
     assert world.grants <= 50
+    assert sum(cls.declared for cls in world.owner.by_id.values()) <= 60

@@ -345,6 +345,5 @@ def _scheduling_class(core: Core, name: str, placing: Placing, environment: str,
         if placing.group and not cls.group:
             cls.group = placing.group[:GROUP_ID_BYTES]
             core.groups.use(cls)
-        if core.runtime.config.share_leases:
-            dispatcher.join_siblings(cls)
+        dispatcher.join_siblings(cls, bool(core.runtime.config.share_leases))
     return cls

@@ -44,6 +44,8 @@ class LeaseDemand(Message, tag=21):
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
     run_ms: Count = 0
     """The time that each task is expected to need, if a node was found to end earlier. It is fixed too."""
+    backlog: Count = 0
+    """For the autoscaler: how many further classes, with about these amounts or more, have not asked yet."""
 
 
 class ReturnLeases(Message, tag=22):
@@ -153,6 +155,8 @@ class LeaseGranted(Message, tag=41):
     """The owner must send `LeaseBegins` before the first push."""
     backfill_ms: float = 0.0
     """If not 0, its CPUs are reserved for others. The owner returns it unless its next task should take no longer."""
+    awaited: bool = False
+    """Other requests wait, so a `LeaseReclaim` that has come before applies to it."""
 
 
 class LeaseInfeasible(Message, tag=42):
@@ -167,7 +171,7 @@ class LeaseInfeasible(Message, tag=42):
 
 
 class LeaseReclaim(Message, tag=43):
-    """Other requests wait: return idle leases of any class, and `lease_id` (if not 0) after its running tasks."""
+    """Other requests wait: return each lease once it is idle, and `lease_id` (if not 0) after its running tasks."""
 
     lease_id: int = 0
     heap_bytes: Count = 0

@@ -182,6 +182,7 @@ class Owner:
             scheduling.Push: sender.push,
             scheduling.LeaseChanges: self.leases.send,
             scheduling.Recall: lambda x: self.peers.recall(x.lease.worker_id, x.lease.endpoint, x.task_ids),
+            scheduling.ReturnIdleSoon: self.leases.return_idle_soon,
             scheduling.Unstarted: sender.end_unstarted,
             scheduling.CancelAttempt: self.attempts.cancel_stale,
             scheduling.RetryLater: sender.retry_later,

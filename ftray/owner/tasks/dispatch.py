@@ -20,9 +20,10 @@ Rules:
   nothing else waits for a lease. It is reported on each tick; `tasks/speculation.py` ignores duplicates.
 - A queue is ordered by priority and tier (`tasks/queue.py`), and a task with large results may be throttled when its
   turn comes. `policy.py` decides both.
+- An idle lease lingers for the next task. While other requests wait for it, it does so for `HANDOVER_MS` at most.
 - A cancelled task that returns from a lease is reported as `Unstarted`.
-- Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
-  class than its lease.
+- Many classes that differ only in their amounts wait in one line, and share leases (`siblings.py`). So a class may have
+  tasks but no demand, and a task in flight may have another class than its lease.
 - When there are many classes (each placement group and memory amount has its own), those without tasks and leases are
   deleted, here and on the nodes. A reused class gets a new id, so late messages cannot apply to it.
 
@@ -48,11 +49,12 @@ from ftray.owner.tasks.effects import (
     LeaseChanges,
     Push,
     Recall,
+    ReturnIdleSoon,
     Unstarted,
 )
 from ftray.owner.tasks.queue import TaskQueue
 from ftray.owner.tasks.records import MEAN_WEIGHT, FunctionInfo, TaskRecord
-from ftray.owner.tasks.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
+from ftray.owner.tasks.siblings import Siblings, asking_beside, covers
 from ftray.owner.tasks.states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
 from ftray.owner.tasks.table import TaskTable
 
@@ -63,6 +65,8 @@ REFILL, REFILL_FROM = 16, 64
 cost of a push among them."""
 CLASSES_KEPT = 64
 """No class is deleted while there are at most this many."""
+SWEPT_PER_CHANGE = 32
+"""Each message to the raylet pays for this many classes of the next search for idle ones, which cost the nodes time."""
 WIDENED_FROM = 256
 """A lower `want_max` is a deliberate limit, and does not grow with the nodes."""
 RECLAIMED_EARLY_MAX = 4096
@@ -70,6 +74,8 @@ UNNEEDED_MAX = 16
 """The number of unneeded leases in a row that are returned at once. Later ones linger like any idle lease. The raylet
 replaces a lease that has ended before its owner knows, and until then would replace each returned one again, in a busy
 loop."""
+HANDOVER_MS = 1.0
+"""About the time that a lease takes to change owners. A loop that submits one task at a time keeps its lease."""
 LONG_US = 1e6
 """Only tasks that take longer than this are kept from a node that will end before them."""
 RUN_STEP = 1.1
@@ -92,7 +98,7 @@ class Lease:
         "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
         "solo", "started_ms", "worker_id", "amounts", "ends_ms", "is_last_resort", "has_waited",
-        "is_fenceable", "push_count", "started",
+        "is_awaited", "is_fenceable", "push_count", "started",
     )  # fmt: skip
 
     def __init__(
@@ -136,6 +142,8 @@ class Lease:
         """The time at which the lease's node will end, if that is known."""
         self.is_last_resort = False
         """Whether the lease was granted although its node ends too early for its class."""
+        self.is_awaited = False
+        """Whether other requests wait for the lease's resources."""
         self.is_fenceable = False
         self.push_count = 0
         self.started: int | None = None
@@ -146,10 +154,10 @@ class ClassQueue(TaskQueue):
     """Tasks with the same requirements, and the leases that serve them."""
 
     __slots__ = (
-        "__weakref__", "base", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
-        "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority", "resources", "retriable",
-        "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "unneeded", "want", "want_extra",
-        "want_max", "where", "workers", "workers_max",
+        "__weakref__", "awaits_group", "backlog", "base", "class_id", "declared", "environment", "failed_on",
+        "full_nodes", "group", "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority",
+        "resources", "retriable", "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "unneeded",
+        "want", "want_extra", "want_max", "where", "workers", "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -173,6 +181,8 @@ class ClassQueue(TaskQueue):
         """Whether the tasks are spread across the nodes."""
         self.group = b""
         """The placement group whose resources the tasks request."""
+        self.awaits_group = False
+        """Whether the class declares no demand until its placement group is placed."""
         self.group_removed: str | None = None
         """The reason why the placement group was removed; None while it exists."""
         self.where: Where | None = None
@@ -204,7 +214,9 @@ class ClassQueue(TaskQueue):
         self.unneeded = 0
         """How many leases in a row were granted beyond `want`, with nothing queued."""
         self.declared = False
-        self.siblings: Siblings[ClassQueue] | None = None
+        self.siblings: Siblings | None = None
+        self.backlog = 0
+        """The held siblings that the class's demand stands for (`LeaseDemand.backlog`)."""
 
     def has(self, task: TaskRecord) -> bool:
         return task.state is QUEUED and task.cls is self
@@ -263,9 +275,10 @@ class TaskDispatcher:
         """Leases that the raylet reclaimed before their grant arrived. Leases that were just returned look the same, so
         the oldest entries are dropped.
         """
-        self._families: WeakValueDictionary[Any, Siblings[ClassQueue]] = WeakValueDictionary()
-        self._holding: dict[Siblings[ClassQueue], None] = {}
-        """The families of siblings that may have classes which wait without a lease."""
+        self._families: WeakValueDictionary[Any, Siblings] = WeakValueDictionary()
+        self._lines: dict[Siblings, None] = {}
+        """The families that may have classes in their line."""
+        self._is_handover_due = False
         self._replacing: dict[ClassQueue, int] = {}
         """The classes of leases that have ended with their workers, and the ticks since then. The demand for a
         replacement lingers like an idle lease."""
@@ -318,6 +331,7 @@ class TaskDispatcher:
         """The shell sends `changes` now, with the lagging demands."""
         self.report_lagging()
         self.changes = LeaseChanges()
+        self.classes_max = max(CLASSES_KEPT, self.classes_max - SWEPT_PER_CHANGE)
 
     # --- variants of a class -----------------------------------------------------------------------------------------
 
@@ -333,6 +347,7 @@ class TaskDispatcher:
         made.environment = base.environment
         made.where = base.where
         made.heap_bytes = cls.heap_bytes
+        self._join_like(made, base, cls.heap_bytes, *key)
         return made
 
     def with_heap(self, cls: ClassQueue, heap_bytes: int) -> ClassQueue:
@@ -340,8 +355,9 @@ class TaskDispatcher:
         if cls.heap_bytes == heap_bytes or cls.speculative or not self.has_variants(cls):
             return cls
         base = cls.family
-        key = base.class_id, "heap", heap_bytes, cls.prefer, cls.failed_on, cls.full_nodes
-        made = self.class_for(key, base.resources, base.name, base.retriable)
+        key = "heap", heap_bytes, cls.prefer, cls.failed_on, cls.full_nodes
+        made = self.class_for((base.class_id, *key), base.resources, base.name, base.retriable)
+        self._join_like(made, base, *key)
         made.base = base
         made.environment = base.environment
         made.where = base.where
@@ -443,70 +459,102 @@ class TaskDispatcher:
 
     # --- classes that differ only in their amounts -------------------------------------------------------------------
 
-    def join_siblings(self, cls: ClassQueue) -> None:
-        """Lets a class share leases, unless it restricts its nodes or uses devices."""
-        if cls.siblings is None and not (cls.group or cls.spread or cls.where is not None or "GPU" in cls.resources):
-            key = (cls.retriable, cls.environment, *sorted(cls.resources))
-            siblings = self._families.get(key)
+    def join_siblings(self, cls: ClassQueue, may_share: bool) -> None:
+        """Adds a class to its family. That shares no leases if it restricts its nodes or uses devices."""
+        shares_leases = may_share and not (cls.group or cls.spread or cls.where is not None or "GPU" in cls.resources)
+        threads = max(1, int(cls.resources.get("CPU", 0)))  # A worker's libraries keep their number of threads.
+        key = cls.retriable, cls.environment, cls.spread, cls.where, threads, *sorted(cls.resources)
+        self._join(cls, key, shares_leases)
+
+    def _join_like(self, variant: ClassQueue, base: ClassQueue, *key: object) -> None:
+        """Equal variants of siblings are siblings."""
+        if base.siblings is not None:
+            self._join(variant, (base.siblings, *key), base.siblings.shares_leases)
+
+    def _join(self, cls: ClassQueue, key: object, shares_leases: bool) -> None:
+        if cls.siblings is None:
+            siblings = self._families.get((key, shares_leases))
             if siblings is None:
-                siblings = self._families[key] = Siblings()
+                siblings = self._families[key, shares_leases] = Siblings(cls.resources, shares_leases)
             cls.siblings = siblings
             siblings.members += 1
 
-    def enqueue_new(self, task: TaskRecord) -> None:
-        """Queues a new task as `enqueue` does, but may hold back its demand. The caller makes sure that a tick
-        follows."""
-        cls = task.cls
-        siblings = None if task.function.heap_bytes or task.options.priority or cls.priority else cls.siblings
-        if cls.want or siblings is None or not siblings.is_active or cls.leases or cls.size >= HELD_TASKS_MAX:
-            self.enqueue(task)
-            return
-        self.tasks.move(task, QUEUED)
-        cls.add(task, (0.0, task.tier))
+    def _line_of(self, cls: ClassQueue) -> Siblings | None:
+        """The line in which a class has to wait before it asks for leases."""
+        siblings = cls.siblings
+        if siblings is None or cls.leases or not siblings.has_line or cls.group_removed is not None:
+            return None
+        return siblings
+
+    def _hold(self, cls: ClassQueue, siblings: Siblings) -> None:
         self.by_id[cls.class_id] = cls
+        self._lines[siblings] = None
         siblings.hold(cls)
-        self._holding[siblings] = None
-        if siblings.asking() >= ASKING_MAX:
-            return
-        leases = [lease for lease in self.leases.values() if lease.cls.siblings is siblings and not lease.cls.queue]
-        for lease in sorted(leases, key=lambda lease: lease.load_us):
-            self._take_guests(lease, siblings)
-        if cls.queue:
-            self._release(siblings, cls)
+
+    def _enter_line(self, cls: ClassQueue, siblings: Siblings) -> None:
+        """While others wait in the line, its leases have taken what they can."""
+        self._hold(cls, siblings)
+        if not siblings.asking():
+            leases = [x for x in self.leases.values() if x.cls.siblings is siblings and not x.cls.queue]
+            for lease in sorted(leases, key=lambda lease: lease.load_us):
+                self._take_guests(lease, siblings)
             for lease in leases:
-                if not lease.inflight and not lease.ending:
-                    self.give_back(lease)
+                self._return_if_awaited(lease, siblings)
+        self._advance_line(siblings)
 
-    def _release(self, siblings: Siblings[ClassQueue], cls: ClassQueue | None) -> None:
-        if cls is not None:
-            siblings.asks(cls)
-            self._raise_demand(cls)
+    def _advance_line(self, siblings: Siblings | None, asking_max: int = 0) -> None:
+        if siblings is None or siblings not in self._lines:
+            return
+        asking_max = asking_max or asking_beside(len(self.leases))
+        while (cls := siblings.next_to_ask(self._is_guest, asking_max)) is not None:
+            self._ask(cls, min(cls.size, cls.want_max))
 
-    def _is_guest(self, task: TaskRecord) -> bool:
-        """Whether a task may run on a sibling's lease."""
+    def _review_line(self, siblings: Siblings, asking_max: int = 0) -> None:
+        self._advance_line(siblings, asking_max)
+        for cls, replaced in siblings.new_extremes():
+            self._ask(cls, min(cls.size, cls.want_max))
+            if replaced is not None:
+                self._ask(replaced, 0)
+                self._hold(replaced, siblings)
+
+    def _ask(self, cls: ClassQueue, want: int) -> None:
+        cls.backlog = 0
+        cls.want = want
+        self.report_demand(cls)
+
+    def on_infeasible(self, cls: ClassQueue) -> None:
+        """A class whose tasks are about to fail keeps no sibling from asking."""
+        if cls.siblings is not None:
+            cls.siblings.leave(cls)
+            self._advance_line(cls.siblings)
+
+    def _is_guest(self, cls: ClassQueue) -> bool:
+        """Whether the next task of a class may run on a sibling's lease."""
+        task = cls.queue[0]
         function = task.function
         return (
-            0 <= function.mean_us < self.pipeline_work_us
+            0 <= function.mean_us < self.tick_us
             and not (task.attempt or task.rerun or task.original or task.options.speculative or task.options.max_calls)
-            and not function.output_bytes
-            and not any(task.cls.paused)
+            and not (function.output_bytes or cls.heap_bytes or any(cls.family.paused))
+            and cls.siblings is not None
+            and cls.siblings.shares_leases
         )
 
-    def _take_guests(self, lease: Lease, siblings: Siblings[ClassQueue]) -> None:
+    def _take_guests(self, lease: Lease, siblings: Siblings) -> None:
         amounts = lease.amounts
         inflight = lease.inflight
         if amounts is None or lease.closing or lease.solo or lease.only is not None:
             return
         while lease.has_free_slot and lease.load_us < self.pipeline_work_us and len(inflight) < self.depth_max:
-            for cls in siblings.candidates():
+            for cls in siblings.front():
                 task = cls.queue[0]
-                if not (task.solo and inflight) and self._is_guest(task) and covers(amounts, cls.resources):
+                fits = covers(amounts, cls.resources) and cls.priority == lease.cls.priority
+                if fits and not (task.solo and inflight) and self._is_guest(cls):
                     break
             else:
                 return
             self.tasks.move(cls.pop(), SENT)
-            cls.settle()
-            siblings.moved = True
+            self._settle(cls)
             inflight[task.task_id] = task
             task.expect_us = task.function.mean_us + OVERHEAD_US
             lease.load_us += task.expect_us
@@ -514,23 +562,31 @@ class TaskDispatcher:
             if task.solo:
                 lease.solo = True
                 self._mark_full(lease)
+            if cls.want:
+                self.lower_demand(cls, at_once=False)
 
-    def _serve_siblings(self, lease: Lease, siblings: Siblings[ClassQueue]) -> None:
+    def _serve_siblings(self, lease: Lease) -> None:
         """A lease's own class has no queued tasks."""
-        self._take_guests(lease, siblings)
-        if lease.inflight or lease.ending or lease.lease_id not in self.leases:
-            return
-        if not siblings.asking():
-            if siblings.oldest() is None:
-                return
-            self._release_two(siblings)
-        self.give_back(lease)
+        if (siblings := lease.cls.siblings) is not None and siblings in self._lines:
+            self._take_guests(lease, siblings)
+            self._return_if_awaited(lease, siblings)
 
-    def _release_two(self, siblings: Siblings[ClassQueue]) -> None:
-        largest = siblings.largest()
-        mean_us = largest.queue[0].function.mean_us if largest is not None else 0.0
-        self._release(siblings, largest if mean_us < self.pipeline_work_us else siblings.oldest())
-        self._release(siblings, siblings.oldest())
+    def _return_if_awaited(self, lease: Lease, siblings: Siblings) -> None:
+        if not (lease.inflight or lease.ending) and lease.lease_id in self.leases and siblings.front():
+            self.give_back(lease)
+
+    def _tick_line(self, siblings: Siblings) -> None:
+        self._review_line(siblings, siblings.tick(self.now_ms, self.backpressure.stall_after_ms))
+        if not (asking := siblings.asking()):
+            siblings.stall.on_progress()
+            del self._lines[siblings]
+            return
+        smallest = min(asking, key=lambda cls: sorted(cls.resources.items()))
+        for cls in asking:
+            backlog = min(siblings.held_count, cls.want_max) if cls is smallest else 0
+            if backlog != cls.backlog:
+                cls.backlog = backlog
+                self.report_demand(cls)
 
     def _shrink(self, lease: Lease) -> None:
         """A lease with a slow task gives up what its tasks do not need, and takes no more."""
@@ -614,6 +670,8 @@ class TaskDispatcher:
             self.backpressure.throttled[task].promote(task, (task.options.priority, tier))
         elif task.state is QUEUED and task.actor is None:
             task.cls.promote(task, (task.options.priority, tier))
+            if not task.cls.want:
+                self._raise_demand(task.cls)
 
     def let_pass(self, task: TaskRecord) -> None:
         """Queues a throttled task, whatever its pipeline holds."""
@@ -627,6 +685,11 @@ class TaskDispatcher:
             task.cls.add(task, (priority, max(tier, 1)))  # before the tasks that were submitted since
             touched[task.cls] = None
         self._serve(touched)
+
+    def on_group_placed(self, cls: ClassQueue) -> None:
+        if cls.awaits_group:
+            cls.awaits_group = False
+            self._serve([cls])
 
     def _serve(self, classes: Iterable[ClassQueue]) -> None:
         for cls in classes:
@@ -649,7 +712,11 @@ class TaskDispatcher:
         need = len(cls.queue) + cls.extra + len(cls.leases)
         if need > cls.want_max + cls.want_extra:
             need = cls.want_max + cls.want_extra
-        if need > cls.want:
+        if cls.awaits_group:
+            self.by_id[cls.class_id] = cls
+        elif not cls.want and (siblings := self._line_of(cls)) is not None:
+            self._enter_line(cls, siblings)
+        elif need > cls.want:
             cls.want = need
             self.by_id[cls.class_id] = cls
             self.report_demand(cls, at_once=cls.sent_want < 4 or need >= 2 * cls.sent_want)
@@ -743,6 +810,7 @@ class TaskDispatcher:
         if want < cls.want:
             cls.want = want
             self.report_demand(cls, at_once)
+            self._advance_line(cls.siblings)
 
     def end_worker(self, lease: Lease) -> None:
         """Marks a lease whose worker is about to be killed on purpose."""
@@ -780,6 +848,9 @@ class TaskDispatcher:
             lease.load_us -= task.expect_us
         else:
             lease.load_us = 0.0  # no drift by rounding
+            if lease.is_awaited and not (cls.queue or self._is_handover_due):
+                self._is_handover_due = True
+                self.effects.append(ReturnIdleSoon())
         lease.done_count += 1
         lease.blocked = lease.has_waited = lease.solo = False
         if lease.closing or lease.ending:
@@ -789,7 +860,7 @@ class TaskDispatcher:
             if (depth := len(lease.inflight)) < REFILL_FROM or not depth % REFILL:
                 lease.has_free_slot = True
                 cls.room.append(lease)
-        if refills and ((cls.queue and cls.room) or self._holding):
+        if refills and ((cls.queue and cls.room) or self._lines):
             self.refill(lease)
         return task
 
@@ -797,8 +868,8 @@ class TaskDispatcher:
         cls = lease.cls
         if cls.queue:
             self.pump(cls)
-        elif cls.siblings in self._holding:
-            self._serve_siblings(lease, cls.siblings)
+        else:
+            self._serve_siblings(lease)
 
     def prefer(self, lease: Lease) -> None:
         """Gives an idle lease the next task, which may take the result that its worker has just stored."""
@@ -863,25 +934,27 @@ class TaskDispatcher:
         self.leases[lease.lease_id] = lease
         if (workers := cls.family.workers) is not None:
             workers[lease.worker_id] = lease.endpoint
-        if cls.siblings in self._holding:
-            cls.siblings.moved = True
-            self._release_two(cls.siblings)
+        if cls.siblings in self._lines:
+            cls.siblings.stall.on_progress()
+            self._review_line(cls.siblings)
         early = once or lease.lease_id in self.reclaimed_early
         if early:
             self.reclaimed_early.pop(lease.lease_id, None)
             lease.closing = lease.solo = True
         cls.unneeded = cls.unneeded + 1 if not cls.queue and len(cls.leases) > cls.want else 0
         is_replaced = cls.unneeded > UNNEEDED_MAX and cls.want > 0
-        if not cls.queue and (early or cls.unneeded) and not is_replaced:
+        if not cls.queue and (early or cls.unneeded or lease.is_awaited) and not is_replaced:
             self.give_back(lease)
             return
         lease.has_free_slot = True
         cls.room.append(lease)
         self.pump(cls)
-        if cls.queue and cls.want_max >= WIDENED_FROM:
+        if cls.queue and not cls.want:  # It was granted before the class went back into its line.
+            self._raise_demand(cls)
+        elif cls.queue and cls.want_max >= WIDENED_FROM:
             self._widen(cls)
-        elif not cls.queue and cls.siblings in self._holding:
-            self._serve_siblings(lease, cls.siblings)
+        elif not cls.queue:
+            self._serve_siblings(lease)
 
     def _widen(self, cls: ClassQueue) -> None:
         """Doubles the limit of a class that has nearly reached it, up to `want_max` for each node that it uses. Tasks
@@ -928,9 +1001,14 @@ class TaskDispatcher:
         if not cls.leases:
             cls.want_extra = 0
         want = min(len(cls.leases) + cls.size, cls.want_max + cls.want_extra)
+        siblings = self._line_of(cls) if want else None
+        if siblings is not None:
+            want = 0
+            self._hold(cls, siblings)
         if want != cls.want:
             cls.want = want
             self.report_demand(cls)
+        self._advance_line(siblings)
 
     def _remove(self, lease: Lease) -> None:
         self.leases.pop(lease.lease_id, None)
@@ -971,11 +1049,17 @@ class TaskDispatcher:
         self.requeue(unstarted)
         return task
 
-    def reclaim(self, lease_id: int) -> None:
-        """Returns the idle leases because others wait, and the named one once its running tasks are done."""
+    def return_idle(self) -> None:
+        self._is_handover_due = False
         for lease in list(self.leases.values()):
             if not lease.inflight and not lease.cls.queue and not lease.ending:
                 self.give_back(lease)
+
+    def reclaim(self, lease_id: int) -> None:
+        """Others wait: returns each lease once it is idle, and the named one once its running tasks are done."""
+        self.return_idle()
+        for lease in self.leases.values():
+            lease.is_awaited = True
         named = self.leases.get(lease_id)
         if named is not None:
             self.close(named)
@@ -999,20 +1083,16 @@ class TaskDispatcher:
                 self._tick_busy(lease)
             elif not lease.cls.queue and not lease.ending:
                 lease.idle_ticks += 1
-                if lease.idle_ticks > linger_ticks:
+                if lease.idle_ticks > linger_ticks or lease.is_awaited:
                     self.give_back(lease)
         for cls, ticks in list(self._replacing.items()):
             self._replacing[cls] = ticks + 1
             if ticks >= linger_ticks:
                 del self._replacing[cls]
                 self.lower_demand(cls)
-        for siblings in list(self._holding):
-            for _ in range(siblings.tick()):
-                self._release(siblings, siblings.oldest())
-            if siblings.oldest() is None and not siblings.asking():
-                del self._holding[siblings]
-        has_held_tasks = any(siblings.oldest() for siblings in self._holding)
-        return bool(self.leases or self._replacing or self.backpressure.held or has_held_tasks)
+        for siblings in list(self._lines):
+            self._tick_line(siblings)
+        return bool(self.leases or self._replacing or self.backpressure.held or self._lines)
 
     def _tick_busy(self, lease: Lease) -> None:
         """Notices whether a lease with tasks in flight is blocked, is stuck, or runs a straggler."""
@@ -1048,6 +1128,7 @@ class TaskDispatcher:
         tasks = self._taken(cls.take_out(lambda task: True) + throttled)
         cls.want = len(cls.leases)
         self.report_demand(cls)
+        self._advance_line(cls.siblings)
         return tasks
 
     def take_out(self, lacks: Callable[[TaskRecord], bool]) -> list[TaskRecord]:

@@ -31,6 +31,10 @@ class LeaseChanges(Effect, frozen=True):
     """The smaller amounts that each shrunk lease needs from now on."""
 
 
+class ReturnIdleSoon(Effect, frozen=True):
+    """Call `TaskDispatcher.return_idle` after `dispatch.HANDOVER_MS`."""
+
+
 class Recall(Effect, frozen=True):
     """Ask a worker to return these tasks, unless it has started them."""
 

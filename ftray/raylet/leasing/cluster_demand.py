@@ -136,7 +136,9 @@ class ClusterDemand:
             if is_announcement and (has_installer(message.environment) or has_preload(message.environment)):
                 self._install_eagerly(key)
         count = max(message.want, 0)
-        self._demands.want(key, count, message.last, message.failed_on, message.excluded, message.priority)
+        self._demands.want(
+            key, count, message.last, message.failed_on, message.excluded, message.priority, message.backlog
+        )
         if message.want > 0:
             self._search.on_wanted(self._demands.request_of(key))
         if message.arguments:

@@ -493,6 +493,7 @@ class Leases:
                 left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
                 fenceable=lease.scoreboard is not None,
                 backfill_ms=lease.backfill_ms,
+                awaited=self.scheduler.is_awaited(lease.lease_id),
             )
         )
         lease.is_granted = True

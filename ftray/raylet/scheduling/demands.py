@@ -52,6 +52,7 @@ class _Demand(Struct, eq=False):
     """The time since the demand was last met. It is counted only if `run_ms` is set."""
     sparing: Sparing = field(default_factory=Sparing)
     want: int = 0
+    backlog: int = 0
     priority: float = 0.0
     is_resent: bool = False
     """Whether unchanged levels are sent too, as after a change of the priority."""
@@ -140,10 +141,12 @@ class Demands:
         failed_on: tuple[bytes, ...] = (),
         excluded: tuple[bytes, ...] = (),
         priority: float = 0.0,
+        backlog: int = 0,
     ) -> None:
-        """Sets the total leases wanted; `last` means none, permanently. The nodes are as in `LeaseDemand`."""
+        """Sets the total leases wanted; `last` means none, permanently. The rest is as in `LeaseDemand`."""
         demand = self._demands[key]
         demand.want = count
+        demand.backlog = backlog
         demand.last = last
         demand.failed_on = failed_on
         demand.excluded = excluded
@@ -166,7 +169,8 @@ class Demands:
             own = self._own_held(*key)
             if demand.want or demand.held or own:
                 held = {**demand.held, self.view.own: own} if own else dict(demand.held)
-                yield demand.request.amounts(), demand.where, max(0, demand.want - sum(held.values())), held
+                missing = max(0, demand.want - sum(held.values()))
+                yield demand.request.amounts(), demand.where, missing + (0 if held else demand.backlog), held
 
     def reconsider_infeasible(self) -> None:
         """What `lost` returns has changed. Call it between two calls of `divide`."""

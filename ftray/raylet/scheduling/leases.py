@@ -330,21 +330,21 @@ class LeaseScheduler:
 
     def shrink(self, lease_id: int, resources: Mapping[str, float]) -> None:
         """Frees a part of a client's lease. Raises DemandError, and changes nothing, unless the lease has at least
-        these amounts of the same resources, the same CPUs, and no GPUs."""
+        these amounts of the same resources, and no GPUs."""
         lease = self._leases.get(lease_id)
         if lease is None or lease.demand is None:
             return
         old = lease.shape
-        new = self._intern(self._request(lease_id, resources), lease.shape.job_id)
+        new = self._intern(self._request(lease_id, resources), old.job_id, old.priority)
         had = old.request.units
         has = new.request.units
-        if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or old.cpu != new.cpu or lease.share:
+        if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or lease.share:
             raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
-        self._node.release(old.rest)
-        self._node.force_allocate(new.rest)
-        self._policy.holders.remove(lease, old.rest)
-        self._policy.holders.add(lease, new.rest)
+        self._node.release(lease.held)
+        self._policy.holders.remove(lease, lease.held)
         lease.shape = new
+        self._node.force_allocate(lease.held)
+        self._policy.holders.add(lease, lease.held)
 
     def expect_heap(self, lease_id: int, size_bytes: int) -> None:
         """Records that a task lease was measured to need at least `size_bytes` of memory. Ignores an unknown lease."""
@@ -355,6 +355,10 @@ class LeaseScheduler:
         """The priority that a lease's class had when it was granted, or has now if that is higher."""
         lease = self._leases.get(lease_id)
         return max(lease.shape.priority, lease.demand.shape.priority) if lease and lease.demand else 0.0
+
+    def is_awaited(self, lease_id: int) -> bool:
+        lease = self._leases.get(lease_id)
+        return lease is not None and lease.is_awaited
 
     def block(self, lease_id: int, awaited: Awaited = AWAITS_ANYTHING, after_task: bool = True) -> None:
         """Lends the CPU of a worker blocked in `get`. Idempotent, and ignores an unknown lease."""

@@ -74,7 +74,6 @@ class NodePolicy:
             self._unstamped.append(shape)
         if isinstance(waiter, DemandClass):
             self._unstamped.append(waiter)
-        shape.ask_after_ms = -math.inf
 
     def on_not_waiting(self, shape: Shape) -> None:
         del self.waiting[shape]
@@ -216,10 +215,7 @@ class NodePolicy:
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
         self._stamp(now_ms)
-        found: list[Reclaim] = []
-        for shape in self.waiting:
-            if shape.ask_after_ms <= now_ms:
-                found += self._reclaims.of_idle_leases(shape, now_ms)
+        found = self._reclaims.of_idle_leases(self.waiting)
         is_review = now_ms >= self._review_ms
         if is_review:
             self._review_ms = now_ms + REVIEW_MS

@@ -3,8 +3,8 @@
 Role: pure, a part of the node's policy (`policy.py`).
 
 Rules:
-- While a request waits for a resource, each other owner of it is asked for its idle leases, at most once per
-  `ASK_PERIOD_MS`. So is a client that waits alone, if it holds leases of other classes.
+- A lease that holds what another class or an actor waits for is *awaited*. Its owner is told once, and returns it as
+  soon as it is idle.
 - Busy leases are recalled for a reservation (`reservations.py`), and for a class that has had less than the others of
   its shape for a turn.
 - At first only as many are recalled as needed. If they are not back after a turn, the tasks are long, and nobody knows
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Final
+from itertools import islice
 
 import msgspec
 
@@ -23,11 +23,9 @@ from ftray.raylet.scheduling.records import DemandClass, Holders, Lease, Shape, 
 from ftray.raylet.scheduling.reservations import TURN_MS, Reservation, Reservations
 from ftray.raylet.scheduling.resources import NodeResources
 
-ASK_PERIOD_MS: Final = 50
-
 
 class Reclaim(msgspec.Struct, frozen=True):
-    """Ask a client for idle leases (`lease_id` is None; `class_id` is an example), or for one lease once it is idle."""
+    """Tell a client that its leases are awaited (`lease_id` is None; `class_id` is an example), or recall one."""
 
     client: bytes
     class_id: int
@@ -46,18 +44,20 @@ class Reclaims:
     def _in_the_way(self, shape: Shape) -> dict[Lease, None]:
         return {lease: None for name in self._node.short(shape.request) for lease in self._holders.of(name)}
 
-    def of_idle_leases(self, shape: Shape, now_ms: float) -> list[Reclaim]:
-        found = []
-        shape.ask_after_ms = now_ms + ASK_PERIOD_MS
-        for demand in {lease.demand: None for lease in self._in_the_way(shape) if not lease.recalled}:
-            assert demand is not None  # Only task leases are listed.
-            client = demand.client
-            if client.asked_ms + ASK_PERIOD_MS > now_ms:
-                shape.ask_after_ms = min(shape.ask_after_ms, client.asked_ms + ASK_PERIOD_MS)
-            elif not shape.waits_only_for(client) or client.holds_elsewhere():
-                client.asked_ms = now_ms
-                found.append(Reclaim(client.client_id, demand.class_id, None))
-        return found
+    def of_idle_leases(self, waiting: Iterable[Shape]) -> list[Reclaim]:
+        rivals: dict[str, set[object]] = {}
+        for shape in waiting:
+            for name in self._node.short(shape.request):
+                rivals.setdefault(name, set()).update([shape] if shape.dedicated else islice(shape.classes(), 2))
+        found: dict[bytes, Reclaim] = {}
+        for name, waiters in rivals.items():
+            for lease in self._holders.of(name):
+                demand = lease.demand
+                assert demand is not None  # Only task leases are listed.
+                if not (lease.is_awaited or lease.recalled or waiters == {demand}):
+                    lease.is_awaited = True
+                    found[demand.client.client_id] = Reclaim(demand.client.client_id, demand.class_id, None)
+        return list(found.values())
 
     def for_reservation(self, reservation: Reservation, now_ms: float) -> list[Reclaim]:
         shape = reservation.shape

@@ -69,8 +69,6 @@ class Client(msgspec.Struct, eq=False):
     waiting: dict[int, DemandClass] = {}
     """Classes with unmet feasible demand."""
     leases: dict[int, Lease] = {}
-    asked_ms: float = _LONG_AGO_MS
-    """When the client was last asked for idle leases."""
     parent: Lease | None = None
     """The client's own lease, if it is a worker of this node."""
     takes_backfill: bool = False
@@ -78,10 +76,6 @@ class Client(msgspec.Struct, eq=False):
     dropped: bool = False
     blocked: dict[int, int] = {}
     """How many of the client's leases have lent their CPU, by class."""
-
-    def holds_elsewhere(self) -> bool:
-        """Whether the client holds leases of classes in which it does not wait for more."""
-        return len(self.leases) > sum(len(demand.held) for demand in self.waiting.values())
 
 
 class DemandClass(msgspec.Struct, eq=False):
@@ -139,6 +133,8 @@ class Lease(msgspec.Struct, eq=False):
     """Whether the lease's CPU is lent to others."""
     recalled: bool = False
     """This lease has been recalled; it is not recalled twice."""
+    is_awaited: bool = False
+    """Whether the owner has been told to return the lease as soon as it is idle."""
     share: Share = ()
     """The lease's GPUs."""
     since_ms: float = 0.0
@@ -162,7 +158,7 @@ class Shape:
 
     __slots__ = (
         "request", "amounts", "cpu", "rest", "names", "feasible", "dedicated", "waiting", "group_gpus", "job_id",
-        "priority", "heap_bytes", "refused_before", "since_ms", "ask_after_ms", "rests_until_ms", "blocked_needed",
+        "priority", "heap_bytes", "refused_before", "since_ms", "rests_until_ms", "blocked_needed",
         "_heap", "_stale", "__weakref__",
     )  # fmt: skip
 
@@ -178,8 +174,6 @@ class Shape:
         lower ids."""
         self.since_ms = 0.0
         """When the shape began to wait."""
-        self.ask_after_ms = _LONG_AGO_MS
-        """When owners are next asked for idle leases on the shape's behalf."""
         self.rests_until_ms = _LONG_AGO_MS
         """The time until which this shape yields to a shape that it has made wait."""
         self.blocked_needed = 0
@@ -252,10 +246,6 @@ class Shape:
     def classes(self) -> Iterator[DemandClass]:
         """The classes that wait with this shape."""
         return (demand for _, _, entry, demand in self._heap if entry == demand.entry)
-
-    def waits_only_for(self, client: Client) -> bool:
-        """Whether `client` alone waits here."""
-        return not self.dedicated and len(self.waiting) == 1 and client in self.waiting
 
 
 class Holders:

@@ -107,6 +107,18 @@ def test_a_request_is_a_floor_until_the_next_one(cluster):
 
 @pytest.mark.heavy
 @simulated(nodes=0)
+def test_tasks_with_their_own_amounts_get_all_their_nodes_at_once(cluster):
+    cloud, _ = start(cluster, replace(SPEC, node_types=(replace(CPU, resources={"CPU": 8}),)))
+    refs = [ftray.remote(num_cpus=1 - number / 1000)(type_here).remote(3.0) for number in range(24)]
+    wait_until(cloud.existing, 30, "a node is launched")
+    time.sleep(0.2)
+    assert len(cloud.existing()) == 3
+    assert ftray.get(refs) == ["cpu"] * 24
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
 def test_an_actor_gets_a_new_node_instead_of_waiting_for_tasks(cluster):
     cloud, _ = start(cluster, replace(SPEC, node_types=(CPU,)))
     long = ftray.remote(num_cpus=2)(type_here).remote(8.0)

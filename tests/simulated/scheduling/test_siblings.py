@@ -11,6 +11,7 @@ from support.simulation import simulated
 import ftray
 from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
 from ftray.features.core import get_core
+from ftray.owner.tasks.siblings import ASKING_MAX, ASKING_MIN, SIBLINGS_MIN
 from ftray.sim.cluster.nodes import MEMORY_BYTES
 
 MB = 1 << 20
@@ -19,6 +20,11 @@ MB = 1 << 20
 def work(sleep_s=0.0):
     time.sleep(sleep_s)
     return ftray.get_runtime_context().get_assigned_resources() if sleep_s else None
+
+
+class Holder:
+    def ping(self):
+        pass
 
 
 def warm(function):
@@ -65,6 +71,60 @@ def test_tasks_that_cannot_run_do_not_hold_back_the_others(cluster):
     for ref in too_large:
         with pytest.raises(TaskUnschedulableError):
             ftray.get(ref)
+
+
+@simulated(nodes=0, driver_cpus=3)
+def test_few_classes_ask_and_a_small_or_urgent_task_passes_the_others(cluster):
+    function = ftray.remote(work)
+    holder = ftray.remote(num_cpus=0, memory=MEMORY_BYTES // 2)(Holder).remote()
+    ftray.get(holder.ping.remote())
+    large = [function.options(memory=MEMORY_BYTES - number * MB).remote(0.1) for number in range(1, 41)]
+    ftray.get(function.options(memory=MB).remote(0.1), timeout=0.5)
+    time.sleep(0.5)
+    demands = cluster.world.cluster.home.node.raylet.leases.scheduler.demands()
+    assert len(demands) == SIBLINGS_MIN + ASKING_MIN + 1  # The last is the smallest.
+    urgent = function.options(memory=MEMORY_BYTES, priority=1).remote(0.1)
+    time.sleep(0.1)
+    ftray.kill(holder)
+    assert ftray.wait([*large, urgent])[0] == [urgent]
+    ftray.get(large, timeout=10)
+
+
+@simulated(nodes=0, driver_cpus=4)
+def test_a_stalled_line_gives_way(cluster):
+    """The task that fits has neither the least memory nor the least of the other resource."""
+    function = ftray.remote(work)
+    cluster.add_node(2, {"disk": 100})
+    holder = ftray.remote(num_cpus=0, memory=MEMORY_BYTES // 2, resources={"disk": 50})(Holder).remote()
+    ftray.get(holder.ping.remote())
+    amounts = [(MEMORY_BYTES - number, 1) for number in range(ASKING_MAX)] + [(MB, 100), (2 * MB, 2)]
+    refs = [function.options(memory=memory, resources={"disk": disk}).remote(0.1) for memory, disk in amounts]
+    ftray.get(refs[-1], timeout=3)
+    ftray.kill(holder)
+    ftray.get(refs)
+
+
+@simulated(nodes=2, cpus=1)
+def test_tasks_that_follow_their_arguments_wait_in_a_line_too(cluster):
+    block = ftray.remote(lambda: bytes(2 * MB)).remote()
+    ftray.wait([block], fetch_local=False)
+    read = ftray.remote(lambda block: time.sleep(0.05))
+    refs = [read.options(memory=MB + number).remote(block) for number in range(30)]
+    asking = [cls for cls in get_core().submitter.dispatcher.by_id.values() if cls.want and cls.prefer]
+    assert len(asking) == SIBLINGS_MIN + ASKING_MIN
+    ftray.get(refs, timeout=2)
+
+
+@simulated(nodes=0, driver_cpus=1)
+def test_a_slow_guest_holds_only_its_own_share_of_a_cpu(cluster):
+    function = ftray.remote(work)
+    for tenths in range(1, 10):
+        ftray.get(function.options(num_cpus=tenths / 10).remote())
+    slow = function.options(num_cpus=0.25).remote(2.0)
+    [lease] = [lease for lease in get_core().submitter.dispatcher.leases.values() if lease.inflight]
+    assert lease.cls.resources["CPU"] > 0.25
+    ftray.get(function.options(num_cpus=0.75).remote(), timeout=1)
+    assert ftray.get(slow) == {"CPU": 0.25}
 
 
 @simulated(nodes=4, cpus=4)

@@ -73,8 +73,8 @@ class Submissions:
             if wanted.group and not cls.group:
                 cls.group = wanted.group
                 core.groups.use(cls)
-            if wanted.shares_leases:
-                dispatcher.join_siblings(cls)
+            if wanted.shares_leases is not None:
+                dispatcher.join_siblings(cls, wanted.shares_leases)
         return cls
 
     def _calls_of(self, callee: m.Callee) -> ActorCalls:

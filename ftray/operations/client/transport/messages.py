@@ -49,7 +49,8 @@ class SchedulingClass(Struct, array_like=True):
     group: bytes
     want_max: int
     workers_max: int
-    shares_leases: bool
+    shares_leases: bool | None
+    """None for a class that has no siblings."""
 
 
 class Callee(Struct, array_like=True):

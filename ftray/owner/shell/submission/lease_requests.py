@@ -21,15 +21,17 @@ from ftray.owner.shell.rpc.raylet_client import RayletClient
 from ftray.owner.shell.runtime.state import Runtime
 from ftray.owner.shell.submission.placement_groups import GroupWatcher
 from ftray.owner.shell.submission.task_manager import TaskManager
-from ftray.owner.tasks.dispatch import ClassQueue, Lease
+from ftray.owner.tasks.dispatch import HANDOVER_MS, ClassQueue, Lease
 from ftray.owner.tasks.effects import (
     LeaseChanges,
+    ReturnIdleSoon,
 )
 
 log = logging.getLogger("ftray.worker")
 
 NEAR_BYTES = 1 << 20
 """Remote arguments smaller than this do not affect where a task runs."""
+GROUP_NOT_READY = "its placement group is not ready yet"
 ENTRYPOINT_OPTIONS = {"CPU": "entrypoint_num_cpus", "GPU": "entrypoint_num_gpus", "memory": "entrypoint_memory"}
 
 
@@ -84,6 +86,14 @@ class LeaseRequests:
         if raylet.link is not None and raylet.link.dirty:
             raylet.link.flush()
 
+    def return_idle_soon(self, effect: ReturnIdleSoon) -> None:
+        self._runtime.reactor.call_later(HANDOVER_MS, self._return_idle)
+
+    def _return_idle(self) -> None:
+        if not self._runtime.closed:
+            self._dispatcher.return_idle()
+            self._runtime.dispatch()
+
     def _send_demand(self, cls: ClassQueue) -> None:
         cls.sent_want = cls.want
         self._runtime.features.on_leases_requested(cls.name, cls.want)
@@ -106,6 +116,7 @@ class LeaseRequests:
                 cls.priority,
                 cls.heap_bytes,
                 cls.run_ms,
+                0 if cls.leases or not cls.want else cls.backlog,
             )
         )
         cls.declared = True
@@ -140,7 +151,7 @@ class LeaseRequests:
 
     def describe_queue(self, cls: ClassQueue) -> str:
         """Says which lease the queued tasks of a class wait for, and why it has not come if that is known."""
-        why = self.infeasible_classes.get(cls.class_id)
+        why = GROUP_NOT_READY if cls.awaits_group else self.infeasible_classes.get(cls.class_id)
         needs = amounts(cls.resources.items())
         if cls.heap_bytes:
             needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
@@ -175,7 +186,7 @@ class LeaseRequests:
             self.infeasible_classes.pop(message.class_id, None)
             return
         if _needs_only_group_resources(cls) or not self._groups.is_created(cls):
-            self.infeasible_classes[message.class_id] = "its placement group is not ready yet"
+            self.infeasible_classes[message.class_id] = GROUP_NOT_READY
             return
         if message.waits and not cls.size and not cls.leases:  # The lost node had only idle leases.
             self._dispatcher.lower_demand(cls)
@@ -195,6 +206,8 @@ class LeaseRequests:
             )
         self.infeasible_classes[message.class_id] = message.missing
         self.fail_if_still_infeasible(cls, 0 if message.never else self._runtime.config.infeasible_timeout_ms)
+        self._dispatcher.on_infeasible(cls)
+        self._runtime.run_effects()
 
     def fail_if_still_infeasible(self, cls: ClassQueue, after_ms: float) -> None:
         missing = self.infeasible_classes[cls.class_id]

@@ -5,6 +5,8 @@ request resources that only its bundles offer. This process watches the groups i
 
 Rules:
 - Tasks wait indefinitely for a group that is not yet created, or lacks bundles.
+- A node's work for each event grows with the classes that ask it for leases. So while many groups have not been placed
+  yet, the tasks of further ones do not ask.
 - Tasks of a removed group fail with an error that says so, even if their worker's death is seen first.
 - Handles exist only after the GCS has the group, so a group unknown to the GCS was removed long ago.
 """
@@ -29,6 +31,7 @@ from ftray.owner.tasks.effects import (
     GroupCreated,
 )
 from ftray.owner.tasks.records import TaskRecord
+from ftray.owner.tasks.siblings import ASKING_MAX
 
 log = logging.getLogger("ftray.worker")
 
@@ -58,6 +61,8 @@ class GroupWatcher:
         self._dispatcher = runtime.state.dispatcher
         self._tasks = tasks
         self._watched: dict[bytes, _WatchedGroup] = {}
+        self._new: set[bytes] = set()
+        """The watched groups that are not known to have been placed once."""
         self.unfitted: set[bytes] = set()
         """The watched groups that the live nodes could not hold."""
         self._any_removed = False
@@ -89,11 +94,13 @@ class GroupWatcher:
 
     def use(self, cls: ClassQueue) -> None:
         self._watch(cls.group).classes.append(cls)
+        cls.awaits_group = cls.group in self._new and len(self._new) > ASKING_MAX
 
     def _watch(self, group_id: bytes) -> _WatchedGroup:
         watched = self._watched.get(group_id)
         if watched is None:
             watched = self._watched[group_id] = _WatchedGroup()
+            self._new.add(group_id)
             self._gcs.watch_group(group_id, self._on_record)
         return watched
 
@@ -104,6 +111,11 @@ class GroupWatcher:
         if record is None:  # this head may be behind
             self._gcs.group(group_id, partial(self._if_removed, group_id))
             return
+        if group_id in self._new and record.state in (GroupState.CREATED, GroupState.RESCHEDULING):
+            self._new.remove(group_id)
+            for cls in watched.classes:
+                self._dispatcher.on_group_placed(cls)
+            self._runtime.flush()
         watched.created = record.state is GroupState.CREATED
         watched.unplaced_s = None if watched.created else watched.unplaced_s or system.wall_time()
         self._set_unfitted(group_id, watched.unplaced_s if record.missing else None)
@@ -135,11 +147,13 @@ class GroupWatcher:
         if group_id not in self._watched or (record is not None and record.state is not GroupState.REMOVED):
             return
         watched = self._watched.pop(group_id)
+        self._new.discard(group_id)
         watched.created = False
         self._set_unfitted(group_id, None)
         self._gcs.unwatch_group(group_id)
         self._any_removed = True
         for cls in watched.classes:
+            cls.awaits_group = False
             cls.group_removed = record.cause.reason if record is not None and record.cause is not None else ""
         self._notify(watched, self.fail_queued)
 

@@ -129,16 +129,13 @@ class TaskSubmitter:
                     return
                 if self._reconstruction.enabled:
                     self._prefer_argument_node(task)
-            if task.cls.want:
-                dispatcher.enqueue(task)
-            else:
-                dispatcher.enqueue_new(task)
+            dispatcher.enqueue(task)
             if runtime.effects:
                 self._send_queued(task)
 
     def _send_queued(self, task: TaskRecord) -> None:
         """Carries out what the queueing of a new task has caused."""
-        if task.cls.class_id in self._infeasible_classes and self.dispatcher.changes.demands:
+        if task.cls.class_id in self._infeasible_classes and (self.dispatcher.changes.demands or not task.cls.want):
             self.leases.fail_if_still_infeasible(task.cls, self._runtime.config.infeasible_timeout_ms)
         self._runtime.run_effects()
 
@@ -191,7 +188,7 @@ class TaskSubmitter:
             if self._resolver.has_lost_argument(task) and self.waits(task):
                 return
             self._prefer_argument_node(task)
-        self.dispatcher.enqueue_new(task)
+        self.dispatcher.enqueue(task)
         self._runtime.tick_soon()
         self.dispatcher.report_lagging()
         self._runtime.run_effects()
@@ -233,7 +230,8 @@ class TaskSubmitter:
         self._infeasible_classes.pop(message.class_id, None)
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
         lease.is_fenceable = message.fenceable
-        if cls.siblings is not None:
+        lease.is_awaited = message.awaited
+        if cls.siblings is not None and cls.siblings.shares_leases:
             lease.amounts = cls.resources
         if message.left_ms is not None:
             lease.ends_ms = self._runtime.reactor.now_ms() + message.left_ms
@@ -255,7 +253,7 @@ class TaskSubmitter:
     def release_idle_leases(self) -> None:
         """Returns idle leases, and lowers the demand to what the tasks need: both look like resources in use."""
         dispatcher = self.dispatcher
-        dispatcher.reclaim(0)
+        dispatcher.return_idle()
         for cls in dispatcher.by_id.values():
             dispatcher.lower_demand(cls)
         self._runtime.dispatch()

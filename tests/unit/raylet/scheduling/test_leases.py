@@ -15,7 +15,7 @@ from ftray.raylet.scheduling.leases import (
     Infeasible,
     LeaseScheduler,
 )
-from ftray.raylet.scheduling.reclaims import ASK_PERIOD_MS, Reclaim
+from ftray.raylet.scheduling.reclaims import Reclaim
 from ftray.raylet.scheduling.reservations import TURN_MS
 from ftray.raylet.scheduling.resources import UNITS_PER_ONE
 
@@ -294,7 +294,7 @@ def test_actors_and_clients_take_turns() -> None:
     assert sorted(kinds) == ["DedicatedGrant", "DedicatedGrant", "Grant", "Grant"]
 
 
-def test_owners_are_asked_for_idle_leases_once_in_a_period() -> None:
+def test_an_owner_is_told_once_of_each_lease_that_is_awaited() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
     scheduler.set_demand(b"a", 1, 2, CPU)
     grants(scheduler)
@@ -304,7 +304,11 @@ def test_owners_are_asked_for_idle_leases_once_in_a_period() -> None:
     assert scheduler.reclaims(2) == []
     scheduler.set_demand(b"c", 1, 1, CPU)
     assert scheduler.reclaims(3) == []
-    assert scheduler.reclaims(1 + ASK_PERIOD_MS) == [Reclaim(b"a", 1, None)]
+    scheduler.end_lease(1)
+    [grant] = grants(scheduler)
+    assert not scheduler.is_awaited(grant.lease_id)
+    assert scheduler.reclaims(4) == [Reclaim(grant.client, 1, None)]
+    assert scheduler.is_awaited(grant.lease_id)
 
 
 def test_a_client_that_waits_alone_is_asked_only_for_other_classes() -> None:
