@@ -37,13 +37,15 @@ def scheduling(seeds: range | None, seed: int | None, kinds: tuple[str, ...], **
     """Run programs whose tasks have durations, result sizes and heaps, and check who waited and why.
 
     A run fails if tasks start out of order while memory is plentiful, a CPU idles without a reason, a request or a job
-    starves, a pipeline spills, the soft limits slow a program needlessly, or a scaled timer changes a result. It needs
-    the sim extra: pip install 'ftray[sim]'.
+    starves, a pipeline spills, the soft limits slow a program needlessly, the steps grow faster than a backlog, or a
+    scaled timer changes a result. It needs the sim extra: pip install 'ftray[sim]'.
 
     \b
     Kinds of program:
       order      graph, many_tasks, chains, priorities, lost_result, retries
       sharing    group, large_task, large_actor, jobs, blocked_tasks, held_gil, suspended_driver
+      backlogs   own_amounts, queued_groups, groups_with_tasks, groups_with_actors, queued_actors,
+                 submitting_actors, async_actor_losses
       memory     large_input, large_heaps, long_reader, actors_in_turn, barrier, hidden_wait
       pipelines  task_source, generator_source, actor_source, wait_loop
 

@@ -105,7 +105,7 @@ class _Replay:
             request = wait.request
             for is_needed, began_ms in (False, wait.ready_ms), (True, max(wait.ready_ms, needed_ms[request.number])):
                 if began_ms < wait.start_ms:
-                    demand = _Demand(request.owner, replace(request.work, duration_ms=0.0), is_needed)
+                    demand = _Demand(request.owner, replace(request.work, duration_ms=0.0, memory_bytes=0), is_needed)
                     yield began_ms, partial(self._begin_wait, demand, wait, began_ms)
                     yield wait.start_ms, partial(self._end_wait, demand, wait)
 

@@ -59,6 +59,20 @@ def repeated_tasks(record: Record) -> Iterator[str]:
             return
 
 
+def lateness(record: Record, due_ms: float) -> Iterator[str]:
+    if record.end_ms > due_ms:
+        yield f"late: the program took {seconds(record.end_ms)}, and was due after {seconds(due_ms)}"
+
+
+def growth(record: Record, larger: Record) -> Iterator[str]:
+    """Computing takes no virtual time, so its steps are counted."""
+    if larger.steps > tolerances.STEPS_GROWTH_MAX * record.steps:
+        yield (
+            f"growth: the program took {record.steps:,} steps, and {larger.steps / record.steps:.1f} times as many "
+            f"with {tolerances.GROWTH} times the backlog"
+        )
+
+
 def may_be_slow(record: Record, trait: Trait = Trait.NONE) -> bool:
     """Whether a run without the soft limits is worth its cost.
 

@@ -8,7 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from property_tests.searches.scheduling import hidden_wait_programs, memory_programs, order_programs, sharing_programs
+from property_tests.searches.scheduling import (
+    backlog_programs,
+    hidden_wait_programs,
+    memory_programs,
+    order_programs,
+    sharing_programs,
+)
 from property_tests.searches.scheduling.program import Program
 
 KINDS: dict[str, Callable[[Random], Program]] = {
@@ -27,6 +33,13 @@ KINDS: dict[str, Callable[[Random], Program]] = {
         sharing_programs.blocked_tasks,
         sharing_programs.held_gil,
         sharing_programs.suspended_driver,
+        backlog_programs.own_amounts,
+        backlog_programs.queued_groups,
+        backlog_programs.groups_with_tasks,
+        backlog_programs.groups_with_actors,
+        backlog_programs.queued_actors,
+        backlog_programs.submitting_actors,
+        backlog_programs.async_actor_losses,
         memory_programs.large_input,
         memory_programs.large_heaps,
         memory_programs.long_reader,

@@ -22,10 +22,10 @@ from property_tests.searches.scheduling.timeline import counted, moment
 
 def overtaken_tasks(record: Record) -> Iterator[str]:
     """Describes the task that was overtaken most often, if that is too often."""
-    queues: dict[tuple[str, int], list[Wait]] = defaultdict(list)
+    queues: dict[tuple[str, int, int], list[Wait]] = defaultdict(list)
     for wait in record.waits():
         if wait.request.kind == "task":
-            queues[wait.request.owner, wait.request.work.cpus].append(wait)
+            queues[wait.request.owner, wait.request.work.cpus, wait.request.work.memory_bytes].append(wait)
     found: list[tuple[Wait, list[Wait]]] = []
     for waits in queues.values():
         # An owner may hear of two results in either order, but it knows the order of its own submissions.

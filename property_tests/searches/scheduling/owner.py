@@ -69,7 +69,8 @@ class Owner:
             function = ftray.remote(_function_named(work.function))
             self._functions[key] = function.options(num_cpus=work.cpus, priority=work.priority)
         number = self._add("task", work, arguments, script).number
-        return Future(number, self._functions[key].remote(number, list(lend), *(each.ref for each in arguments)))
+        remote = self._functions[key].options(memory=work.memory_bytes) if work.memory_bytes else self._functions[key]
+        return Future(number, remote.remote(number, list(lend), *(each.ref for each in arguments)))
 
     def submit_all(self, works: Sequence[Work]) -> list[Future]:
         return [self.submit(work) for work in works]
@@ -149,6 +150,9 @@ class Owner:
         """Ends the worker in the task's first attempt."""
         if self._task is not None and len(self._task.attempts) == 1:
             system.exit_now(1)
+
+    def kill_node(self, node_id: str) -> None:
+        self._recorder.kill_node(self._recorder.node_name(node_id))
 
     def kill_node_of(self, future: Future) -> None:
         self._recorder.kill_node(self._requests[future.number].attempts[-1].node)

@@ -11,7 +11,7 @@ from random import Random
 
 from property_tests.searches.scheduling.judge import Trait
 from property_tests.searches.scheduling.owner import Owner, Script
-from property_tests.searches.scheduling.record import Work
+from property_tests.searches.scheduling.record import NEVER, Work
 
 MIB = 1 << 20
 BLOCK_BYTES = 128 << 10
@@ -45,6 +45,10 @@ class Program:
     jobs: dict[str, Script]
     """The script of each job, by name. All begin at once, each in a driver of its own."""
     trait: Trait = Trait.NONE
+    due_ms: float = NEVER
+    """When the program must have ended."""
+    larger: Program | None = None
+    """The same program with `tolerances.GROWTH` times the backlog."""
 
 
 def draw_cluster(rng: Random, cpus: Sequence[int] = (2, 3, 4)) -> Cluster:

@@ -45,7 +45,7 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What a request asks for and does. The runtime is told only the function, the CPUs and the priority."""
+    """What a request asks for and does. The runtime is told only the function, CPUs, priority and `memory_bytes`."""
 
     function: str
     duration_ms: float = 0.0
@@ -54,6 +54,8 @@ class Work:
     heap_bytes: int = 0
     cpus: int = 1
     priority: int = 0
+    memory_bytes: int = 0
+    """The option `memory`. It is small enough never to keep a task from a free CPU."""
 
 
 @dataclass(eq=False, slots=True)
@@ -122,6 +124,8 @@ class Record:
     """Jobs whose driver was suspended, and tasks that held the GIL."""
     spilled_bytes: int = 0
     end_ms: float = 0.0
+    steps: int = 0
+    """The function calls of all processes, if they were counted."""
 
     @property
     def total_cpus(self) -> int:

@@ -5,6 +5,7 @@ Role: shell. The run also fails for all that fails any simulated run: an interna
 
 from __future__ import annotations
 
+import cProfile
 import logging
 import math
 from collections.abc import Callable, Mapping
@@ -42,16 +43,20 @@ def scaled_timers(factor: float) -> dict[str, int]:
 
 
 def run_program(
-    program: Program, seed: int, settings: Mapping[str, int], prepare: Callable[[], object] = bool
+    program: Program,
+    seed: int,
+    settings: Mapping[str, int],
+    prepare: Callable[[], object] = bool,
+    counts_steps: bool = False,
 ) -> Report:
     """The report's value is the `Record`, also after a failure, or None if the run was aborted.
 
     The seed decides the timing of messages. `prepare` is called first in the forked process: tests plant defects.
     """
-    return run_isolated(partial(_run, program, seed, settings), prepare)
+    return run_isolated(partial(_run, program, seed, settings, counts_steps), prepare)
 
 
-def _run(program: Program, seed: int, settings: Mapping[str, int]) -> Report:
+def _run(program: Program, seed: int, settings: Mapping[str, int], counts_steps: bool) -> Report:
     cluster = program.cluster
     nodes, driver_cpus = (cluster.nodes, 0) if cluster.separate_head else (cluster.nodes - 1, cluster.cpus)
     shape = Shape(
@@ -67,11 +72,16 @@ def _run(program: Program, seed: int, settings: Mapping[str, int]) -> Report:
     def drive() -> None:
         recorder = Recorder(world, record, extra_timeout_ms)
         record_with(recorder)
+        profile = cProfile.Profile(subcalls=False, builtins=False)
+        if counts_steps:
+            profile.enable()
         (name, script), *others = program.jobs.items()
         ends = [_start_job(world, *other) for other in others]
         script(Owner(name))
         for ended in ends:
             ended.wait()
+        profile.disable()
+        record.steps = sum(entry.callcount for entry in profile.getstats())
         recorder.finish()
 
     report = world.run(drive)

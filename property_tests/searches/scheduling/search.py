@@ -3,7 +3,8 @@
 Role: shell around the package `scheduling`. It needs greenlet. Programs are small and of one kind, so none is shrunk.
 
 A seed runs its program with the default settings, and judges the record. If the limits may have slowed it, it runs
-the program again without the soft limits. Some seeds run it once more with scaled timers, where only results count.
+the program again without the soft limits. A program with a larger form is compared with that instead. Some seeds run it
+once more with scaled timers, where only results count.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from pathlib import Path
 from random import Random
 from typing import NoReturn
 
-from property_tests.searches.scheduling.judge import judge, may_be_slow, repeated_tasks, slowdown
+from property_tests.searches.scheduling.judge import growth, judge, lateness, may_be_slow, repeated_tasks, slowdown
 from property_tests.searches.scheduling.kinds import KINDS, draw_program
+from property_tests.searches.scheduling.program import Program
 from property_tests.searches.scheduling.record import Record
 from property_tests.searches.scheduling.runner import SOFT_LIMITS, run_program, scaled_timers
 from property_tests.searches.scheduling.timeline import timeline
@@ -92,7 +94,11 @@ class _Trial:
         if record is None:
             return
         self._fail(EFFICIENCY, judge(record, self._program.trait))
-        if result.ok and may_be_slow(record, self._program.trait):
+        self._fail(EFFICIENCY, lateness(record, self._program.due_ms))
+        if result.ok and self._program.larger is not None:
+            if (larger := self._run_with({}, program=self._program.larger)) is not None:
+                self._fail(EFFICIENCY, [*judge(larger), *growth(record, larger)])
+        elif result.ok and may_be_slow(record, self._program.trait):
             self._compare(record)
         rng = Random(f"{result.seed}/{result.program_kind}/timers")
         share = SCALED_SHARE * min(1.0, SCALED_LENGTH_MS / record.end_ms)
@@ -109,10 +115,12 @@ class _Trial:
             findings.append(finding)
         self._fail(EFFICIENCY, findings[:1])
 
-    def _run_with(self, settings: Mapping[str, int], timing: int = 0) -> Record | None:
+    def _run_with(self, settings: Mapping[str, int], timing: int = 0, program: Program | None = None) -> Record | None:
         """Returns None if the run has failed. The result shows the first run, or the one that failed."""
         result = self._result
-        report = run_program(self._program, result.seed + timing, settings, self._search.prepare)
+        counts_steps = self._program.larger is not None
+        prepare = self._search.prepare
+        report = run_program(program or self._program, result.seed + timing, settings, prepare, counts_steps)
         record: Record | None = report.value
         result.virtual_ms += report.virtual_ms
         result.cpu_s += report.cpu_s

@@ -41,6 +41,9 @@ PRESSED_SLOWDOWN_MAX = 1.2
 """What the soft limits may cost a pipeline. Spilling takes no virtual time, so the run without limits is as fast as a
 window."""
 FAIR_SHARE_MIN = 0.9
+GROWTH = 4
+STEPS_GROWTH_MAX = 1.15 * GROWTH
+"""How many times the steps a program may take with `GROWTH` times the backlog."""
 
 
 def handover_ms(record: Record) -> float:

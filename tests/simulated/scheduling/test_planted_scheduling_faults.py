@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from ftray.gcs.state.waiting_lines import WaitingLines
 from ftray.owner.shell.submission import resubmission
+from ftray.owner.shell.submission.cut_off_calls import CutOffCalls
 from ftray.owner.shell.submission.fences import Fences
-from ftray.owner.tasks import heap_estimates
+from ftray.owner.shell.submission.lease_requests import LeaseRequests
+from ftray.owner.tasks import heap_estimates, siblings
 from ftray.owner.tasks.order import TaskOrder
 from ftray.owner.tasks.pipelines import Consumer, Consumers
 from ftray.owner.tasks.policy import OwnerPolicy
@@ -77,7 +80,28 @@ def only_owners_return_leases():
     LeaseFences._revoke_idle = do_nothing
 
 
+def all_siblings_ask():
+    siblings.ASKING_MIN = siblings.ASKING_MAX = 1_000
+
+
+def all_waiting_requests_are_searched():
+    on_freed = WaitingLines.on_freed
+    WaitingLines.on_freed = lambda self, resources: on_freed(self, None)
+
+
+def idle_leases_wait_for_a_tick():
+    LeaseRequests.return_idle_soon = do_nothing
+
+
+def lost_nodes_count_as_crashes():
+    CutOffCalls.on_restarted = do_nothing
+
+
 FAULTS = {
+    "own_amounts": all_siblings_ask,
+    "queued_groups": all_waiting_requests_are_searched,
+    "submitting_actors": idle_leases_wait_for_a_tick,
+    "async_actor_losses": lost_nodes_count_as_crashes,
     "large_input": the_largest_sample_is_the_estimate,
     "long_reader": all_consumers_share_one_budget,
     "actors_in_turn": all_consumers_share_one_budget,
