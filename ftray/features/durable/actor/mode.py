@@ -300,7 +300,8 @@ class DurableMode:
             return False
         if len(calls.batch) >= BATCH_MAX:
             return False
-        if len(self._receiver.pending) > MANY_CALLS or self._is_unawaited():
+        alike = len(calls.batch) if message.method == calls.batch[-1].message.method else 0
+        if alike + len(self._receiver.pending) > MANY_CALLS or self._is_unawaited():
             return True
         return len(self._log.state) > LARGE_STATE_BYTES and self._runner.logged is None
 
