@@ -116,7 +116,7 @@ class Siblings:
         self._numbers = count()
         self._oldest = _Order(self._held, _by_turn)
         self._largest = _Order(self._held, _by_size)
-        self._orders = [_Order(self._held, key) for key in (_by_rank, *(partial(_by_amount, x) for x in names))]
+        self._orders = [_Order(self._held, _by_rank), *(_Order(self._held, partial(_by_amount, x)) for x in names)]
 
     @property
     def has_line(self) -> bool:
