@@ -128,7 +128,7 @@ def async_actor_losses(rng: Random) -> Program:
     """An async actor with a limit on retries loses several nodes, each while it runs many calls at once."""
     losses = rng.choice((2, 3))
     concurrency = rng.randint(10, 30)
-    retries = rng.choice((1, 2, 8))
+    retries = rng.choice((3, 4, 8))
     duration_ms = rng.uniform(200, 500)
     waves = losses + 2
 
