@@ -3,8 +3,8 @@
 Role: shell around the package `scheduling`. It needs greenlet. Programs are small and of one kind, so none is shrunk.
 
 A seed runs its program with the default settings, and judges the record. If the limits may have slowed it, it runs
-the program again without the soft limits, or with a window by hand if it has one. Some seeds run it once more with
-scaled timers, where only results count.
+the program again without the soft limits. A program with a larger form, or with a window by hand, is compared with that
+instead. Some seeds run it once more with scaled timers, where only results count.
 """
 
 from __future__ import annotations
@@ -15,9 +15,17 @@ from pathlib import Path
 from random import Random
 from typing import NoReturn
 
-from property_tests.searches.scheduling.judge import judge, may_be_slow, repeated_tasks, slowdown, slower_than_window
+from property_tests.searches.scheduling.judge import (
+    growth,
+    judge,
+    lateness,
+    may_be_slow,
+    repeated_tasks,
+    slowdown,
+    slower_than_window,
+)
 from property_tests.searches.scheduling.kinds import KINDS, draw_program
-from property_tests.searches.scheduling.owner import Script
+from property_tests.searches.scheduling.program import Program
 from property_tests.searches.scheduling.record import Record
 from property_tests.searches.scheduling.runner import SOFT_LIMITS, run_program, scaled_timers
 from property_tests.searches.scheduling.timeline import timeline
@@ -94,8 +102,14 @@ class _Trial:
         if record is None:
             return
         self._fail(EFFICIENCY, judge(record, self._program.trait))
-        if result.ok and self._program.windowed is not None:
-            self._compare_with_window(record, self._program.windowed)
+        self._fail(EFFICIENCY, lateness(record, self._program.due_ms))
+        if result.ok and self._program.larger is not None:
+            if (larger := self._run_with({}, program=self._program.larger)) is not None:
+                self._fail(EFFICIENCY, [*judge(larger), *growth(record, larger)])
+        elif result.ok and self._program.windowed is not None:
+            by_hand = replace(self._program, jobs=self._program.windowed)
+            if (windowed := self._run_with({}, program=by_hand)) is not None:
+                self._fail(EFFICIENCY, slower_than_window(record, windowed))
         elif result.ok and may_be_slow(record, self._program.trait):
             self._compare(record)
         rng = Random(f"{result.seed}/{result.program_kind}/timers")
@@ -113,18 +127,12 @@ class _Trial:
             findings.append(finding)
         self._fail(EFFICIENCY, findings[:1])
 
-    def _compare_with_window(self, record: Record, jobs: dict[str, Script]) -> None:
-        report = run_program(replace(self._program, jobs=jobs), self._result.seed, {}, self._search.prepare)
-        self._result.cpu_s += report.cpu_s
-        if report.ok:
-            self._fail(EFFICIENCY, slower_than_window(record, report.value))
-        else:
-            self._fail(report.kind, [f"{report.message}\nThis run had a window by hand."])
-
-    def _run_with(self, settings: Mapping[str, int], timing: int = 0) -> Record | None:
+    def _run_with(self, settings: Mapping[str, int], timing: int = 0, program: Program | None = None) -> Record | None:
         """Returns None if the run has failed. The result shows the first run, or the one that failed."""
         result = self._result
-        report = run_program(self._program, result.seed + timing, settings, self._search.prepare)
+        counts_steps = self._program.larger is not None
+        prepare = self._search.prepare
+        report = run_program(program or self._program, result.seed + timing, settings, prepare, counts_steps)
         record: Record | None = report.value
         result.virtual_ms += report.virtual_ms
         result.cpu_s += report.cpu_s

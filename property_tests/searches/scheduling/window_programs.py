@@ -124,14 +124,14 @@ def new_consumer(rng: Random) -> Program:
                 owner.sleep(read.duration_ms)
 
     windowed = {"main": partial(main, window=_window_of(cluster))}
-    return Program(cluster, {"main": partial(main, window=count)}, Trait.PIPELINE, dict(windowed))
+    return Program(cluster, {"main": partial(main, window=count)}, Trait.PIPELINE, windowed=dict(windowed))
 
 
 def _with_window(cluster: Cluster, count: int, begin: Callable[[Owner], Step]) -> Program:
     def main(window: int) -> Callable[[Owner], None]:
         return lambda owner: _run_steps(owner, begin(owner), count, window)
 
-    return Program(cluster, {"main": main(count)}, Trait.PIPELINE, {"main": main(_window_of(cluster))})
+    return Program(cluster, {"main": main(count)}, Trait.PIPELINE, windowed={"main": main(_window_of(cluster))})
 
 
 def _window_of(cluster: Cluster) -> int:
