@@ -78,9 +78,9 @@ def aligned(data: bytes | bytearray) -> memoryview:
     a copy, unless the data is large and happens to be aligned."""
     size = len(data)
     if size > _COPIED_BYTES_MAX:
-        from ftray.base.serialization.memory import is_aligned  # It imports ctypes.
+        from ftray.base.serialization.memory import address_of  # It imports ctypes.
 
-        if is_aligned(data):
+        if not address_of(data) % _ALIGNED:
             return memoryview(data).toreadonly()
     memory = _ZERO * (size + _ALIGNED)
     offset = -memory.buffer_info()[0] % _ALIGNED

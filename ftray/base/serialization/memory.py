@@ -31,7 +31,6 @@ _release_buffer = ctypes.PYFUNCTYPE(None, ctypes.POINTER(_PyBuffer))(("PyBuffer_
 _c_library = ctypes.pythonapi if hasattr(ctypes.pythonapi, "memcmp") else ctypes.cdll.msvcrt
 _memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("memcmp", _c_library))
 _MEMCMP_BYTES_MIN = 16 * 1024
-_ALIGNED = 64
 
 
 def view_at(address: int, size_bytes: int, owner: object) -> memoryview:
@@ -63,18 +62,6 @@ def address_of(buffer: Any) -> int:
     address: int = found.address
     _release_buffer(found)
     return address
-
-
-def aligned_bytearray(size_bytes: int) -> bytearray:
-    """Zeros at an address that is a multiple of 64. A bytearray drops bytes at either end without moving the rest."""
-    memory = bytearray(size_bytes + _ALIGNED)
-    del memory[: -address_of(memory) % _ALIGNED]
-    del memory[size_bytes:]
-    return memory
-
-
-def is_aligned(buffer: Any) -> bool:
-    return not address_of(buffer) % _ALIGNED
 
 
 def private_view(view: memoryview) -> memoryview | None:

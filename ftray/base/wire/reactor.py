@@ -71,6 +71,7 @@ RECEIVE_BYTES = 65536
 COPIED_BYTES_MAX = 1 << 20
 """Parts that are larger together are copied into the output only as the socket takes them."""
 ALIGNED_BYTES_MIN = 16 << 20
+ALIGNMENT_BYTES = 64
 REST_READS_MAX = 64
 TLS_WARNING_PAUSE_MS = 60_000
 VIEWER_FRAME_BYTES_MAX = 16 << 20
@@ -93,12 +94,16 @@ def wake(lock: system.Lock) -> None:
 
 
 def _payload_buffer(size_bytes: int) -> bytearray:
-    """A very large one is aligned, so that the arrays in it need no copy."""
+    """The buffer for a large payload. A very large one is aligned, so that the arrays in it need no copy."""
     if size_bytes < ALIGNED_BYTES_MIN:
         return bytearray(size_bytes)
-    from ftray.base.serialization.memory import aligned_bytearray  # It imports ctypes.
+    import ctypes  # It takes milliseconds to import.
 
-    return aligned_bytearray(size_bytes)
+    buffer = bytearray(size_bytes + ALIGNMENT_BYTES)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+    del buffer[: -address % ALIGNMENT_BYTES]  # A bytearray drops bytes at either end without moving the rest.
+    del buffer[size_bytes:]
+    return buffer
 
 
 class Errand(Protocol):

@@ -450,7 +450,7 @@ class Backpressure:
         self._tasks.move(task, QUEUED)
 
     def _consumers_of_held(self, task: TaskRecord) -> tuple[Consumer, ...]:
-        """Those of its line may be out of date, because the stages behind it have been measured since."""
+        """The present consumers and those of the task's line, which may be from before later stages were measured."""
         return tuple(dict.fromkeys(self.consumers.of_results(task) + self.throttled[task].consumers))
 
     def release(self) -> Iterator[tuple[TaskRecord, Rank]]:

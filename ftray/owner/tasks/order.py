@@ -167,7 +167,7 @@ class TaskOrder:
                 ]
 
     def on_arguments_lost(self, tasks: list[TaskRecord]) -> None:
-        """These tasks have left their queues to wait for reconstructions."""
+        """Makes tasks urgent that have left their queues to wait for reconstructions, and older queued readers."""
         left = set(tasks)
         for task in self._dispatcher.tasks.by_id.values():
             if not left:

@@ -117,7 +117,7 @@ class ObjectAccess(StoreClient):
         self._rest = (0, 0, 0)
         """How `is_remainder` recognises a list: its identity, length and last reference."""
         self._list_watch: ListWatch | None = None
-        """It watches that list. A thread takes it away for the time of its call."""
+        """The watch of the list that `wait` last returned. A thread takes it away for the time of its call."""
 
     # --- values arrive -----------------------------------------------------------------------------------------------
 
