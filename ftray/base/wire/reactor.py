@@ -198,8 +198,9 @@ class Link:
             self.out += b"".join(parts)
             return
         self.ahead.append(self.out.copy())
-        for part in map(memoryview, parts):
-            self.ahead += (part[at : at + COPIED_BYTES_MAX] for at in range(0, len(part), COPIED_BYTES_MAX))
+        for part in parts:
+            view = memoryview(part)
+            self.ahead += (view[at : at + COPIED_BYTES_MAX] for at in range(0, len(part), COPIED_BYTES_MAX))
         self.out[:] = self.ahead.pop()
 
     def _next_output(self) -> bytearray:

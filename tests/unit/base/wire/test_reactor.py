@@ -9,6 +9,7 @@ import select
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -116,8 +117,12 @@ def test_messages_and_payloads_arrive_in_order_both_ways(world: World, kind: str
 
 
 def test_large_frames_in_parts_keep_their_order_and_are_copied_only_as_they_are_sent(world: World) -> None:
+    class Keeper(Recorder):
+        def on_message(self, link: Link, message: Message, payload: Any) -> None:
+            self.payloads.append(payload)
+
     rng = random.Random(0)
-    service = Recorder()
+    service = Keeper()
     link = world.client.connect(world.server.listen(f"unix:{world.path}/other", service.accept), ROLE_PEER, Recorder())
     sent = []
     for sizes in [80_000] * 30, [5], [0, 3 * COPIED_BYTES_MAX, 0], [ALIGNED_BYTES_MIN, 1]:
