@@ -33,7 +33,9 @@ def overtaken_tasks(record: Record) -> Iterator[str]:
         before_loss = [wait for wait in waits if wait.start_ms < loss_ms]
         found += _overtakers(record, before_loss, record.ready_ms, tolerances.MESSAGES_MS)
         without_arguments = [wait for wait in waits if not wait.request.arguments]
-        for as_submitted in without_arguments, [wait for wait in waits if wait.start_ms >= loss_ms]:
+        # Reconstructions run while a reader's argument is still being made, so readers are compared among themselves.
+        readers_after_loss = [wait for wait in waits if wait.request.arguments and wait.start_ms >= loss_ms]
+        for as_submitted in without_arguments, readers_after_loss:
             found += _overtakers(record, as_submitted, lambda request: request.number, 0)
     if found:
         wait, others = max(found, key=lambda each: len(each[1]))
