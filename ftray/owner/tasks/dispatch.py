@@ -71,9 +71,8 @@ WIDENED_FROM = 256
 """A lower `want_max` is a deliberate limit, and does not grow with the nodes."""
 RECLAIMED_EARLY_MAX = 4096
 UNNEEDED_MAX = 16
-"""The number of unneeded leases in a row that are returned at once. Later ones linger like any idle lease. The raylet
-replaces a lease that has ended before its owner knows, and until then would replace each returned one again, in a busy
-loop."""
+"""The number of unneeded leases in a row that are returned at once. Later ones linger, each longer than the last. The
+raylet replaces a lease that has ended before its owner knows, and until then replaces each returned one again."""
 HANDOVER_MS = 1.0
 """About the time that a lease takes to change owners. A loop that submits one task at a time keeps its lease."""
 LONG_US = 1e6
@@ -1083,7 +1082,7 @@ class TaskDispatcher:
                 self._tick_busy(lease)
             elif not lease.cls.queue and not lease.ending:
                 lease.idle_ticks += 1
-                if lease.idle_ticks > linger_ticks or lease.is_awaited:
+                if lease.idle_ticks > linger_ticks * max(1, lease.cls.unneeded - UNNEEDED_MAX) or lease.is_awaited:
                     self.give_back(lease)
         for cls, ticks in list(self._replacing.items()):
             self._replacing[cls] = ticks + 1

@@ -61,9 +61,10 @@ def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_
     ):  # The raylet counts no lease, and sees a demand of one.
         assert len(dispatcher.changes.returns) <= UNNEEDED_MAX
     assert len(dispatcher.changes.returns) == UNNEEDED_MAX
-    for _ in range(3):
+    for ticks in range(1, 4):
         kept = setup.leases[-1].lease_id
-        dispatcher.tick(1)
+        for _ in range(ticks):
+            dispatcher.tick(1)
         assert kept not in dispatcher.changes.returns
         dispatcher.tick(1)
         assert (dispatcher.changes.returns[-1], setup.cls.want) == (kept, 1)
