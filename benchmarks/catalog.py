@@ -13,6 +13,7 @@ from benchmarks.client import rows as client
 from benchmarks.compaction import rows as compaction
 from benchmarks.everyday import rows as everyday
 from benchmarks.graphs import rows as graphs
+from benchmarks.growth import rows as growth
 from benchmarks.libraries import rows as libraries
 from benchmarks.memory import rows as memory
 from benchmarks.micro import rows as micro
@@ -28,6 +29,7 @@ CATALOG: dict[str, Sequence[Row]] = {
     "everyday": everyday.ROWS,
     "memory": memory.ROWS,
     "graphs": graphs.ROWS,
+    "growth": growth.ROWS,
     "spot": spot.ROWS,
     "libraries": libraries.ROWS,
     "preload": preload.ROWS,

@@ -25,6 +25,8 @@ CPUS = 2
 FTRAY_RUN = [sys.executable, "-m", "ftray.cli", "run"]
 """The command that runs a script under the alias `ray`."""
 _PR_SET_CHILD_SUBREAPER = 36
+_CPUCLOCK_SCHED = 2
+"""Linux makes the id of a process's CPU clock from this number and the process's id."""
 POLL_MS = 50
 """The poll period for the child: not every system has a descriptor that signals its exit."""
 GRACE_S = 3.0
@@ -108,6 +110,17 @@ def cpu_ns(pid: int) -> int:
         stat = _stat(pid)
         return (int(stat[11]) + int(stat[12])) * _NS_PER_TICK if stat else 0
     return total
+
+
+def family_cpu_s(root: int) -> float:
+    """Processor time that the descendants of `root` have used, including the threads and children that have ended."""
+    total_ns = 0
+    for pid in descendants(root):
+        if stat := _stat(pid):
+            with suppress(OSError):  # The process has just been reaped.
+                total_ns += time.clock_gettime_ns(~pid << 3 | _CPUCLOCK_SCHED)
+                total_ns += (int(stat[13]) + int(stat[14])) * _NS_PER_TICK
+    return total_ns / 1e9
 
 
 def cpu_percent(pids: Iterable[int], wait: Callable[[], object]) -> float:

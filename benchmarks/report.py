@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from typing import Any
 
 from rich import box
@@ -17,7 +18,7 @@ from rich.text import Text
 
 from benchmarks.figures import shown
 from benchmarks.results import Result, means
-from benchmarks.rows import BEST, OURS, VALUE, Row, Target
+from benchmarks.rows import BEST, VALUE, Row, Target
 
 MARKDOWN_WIDTH = 1_000
 """A row of a Markdown table must stay on one line."""
@@ -71,7 +72,7 @@ def _line(result: Result, system: str) -> dict[str, Text]:
     verdicts = [
         _verdict(_target_text(result, target), reached)
         for target in row.targets
-        if system == (OURS if target.against in ("", BEST) else target.against)
+        if system == (target.system if target.against in ("", BEST) else target.against)
         and (reached := result.reached(target)) is not None
     ]
     return {
@@ -147,10 +148,7 @@ def _row_object(result: Result) -> dict[str, Any]:
         "more_is_better": row.more_is_better,
         "settings": {**row.suite.settings, **row.settings},
         "systems": {system.label: _system_object(result, system.label) for system in row.systems},
-        "targets": [
-            {"figure": each.figure, "against": each.against, "bound": each.bound, "reached": result.reached(each)}
-            for each in row.targets
-        ],
+        "targets": [{**asdict(each), "reached": result.reached(each)} for each in row.targets],
     }
 
 

@@ -75,12 +75,12 @@ class Result:
 
     def reached(self, target: Target) -> bool | None:
         """Whether ftray has reached a target; None if the figures for it are missing."""
-        if OURS in self.unfinished:
+        if target.system in self.unfinished:
             return False
         if target.against:
             advantage = self.advantage(target.against, target.figure)
             return None if advantage is None else advantage >= target.bound
-        ours = self.figures(OURS, target.figure)
+        ours = self.figures(target.system, target.figure)
         if ours is None:
             return None
         return ours.median >= target.bound if self.more_is_better(target.figure) else ours.median <= target.bound

@@ -92,6 +92,8 @@ class Target:
     against: str = ""
     """The label of another system in the row, or `BEST`."""
     figure: str = VALUE
+    system: str = OURS
+    """Without `against`, the label of the variant of ftray whose figure is bounded."""
 
 
 def within(factor: float, against: str, figure: str = VALUE) -> Target:
