@@ -12,8 +12,9 @@ Rules:
 - A worker serves only its first job, because its modules, globals and objects belong to that job. It is likewise bound
   to its runtime environment, or to having none.
 - A worker that *owns* something (objects that others hold, submitted tasks) would lose it if its next task crashed. So
-  other workers are preferred, and forked while fewer than `_owners_max` are owners. Without that cap, a program whose
-  every task leaves objects behind would need a process per task. Actors never get an owner.
+  other workers are preferred, and forked while fewer than `_owners_max` are owners. From then on an owner comes before
+  a fresh worker, which would be replaced at once. Without that cap, a program whose every task leaves objects behind
+  would need a process per task. Actors never get an owner.
 - A request excludes the owners above its task, so no worker runs its own tasks.
 - A KEEPING worker takes no more work, and exits by itself when its objects are released.
 - The pool keeps one warm worker per CPU, and always `extra` fresh ones (without a job), so a killed worker is replaced
@@ -269,10 +270,10 @@ class WorkerPool:
         """Takes an idle worker for the job and marks it busy; None if there is none."""
         key = (job_id, environment)
         worker = _last(self._idle.get(key), excluded, accepted)
-        if worker is None and takes_fresh:
-            worker = _last(self._fresh, excluded, accepted)
         if worker is None and self._owners_idle and not dedicated and self._may_use_owners():
             worker = _last(self._owners_idle.get(key), excluded, accepted)
+        if worker is None and takes_fresh:
+            worker = _last(self._fresh, excluded, accepted)
         if worker is None:
             return None
         self._take_idle(worker)

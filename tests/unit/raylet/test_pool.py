@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ftray.raylet.workers.pool import (
     BACKOFF_MS,
     FAILURES_MAX,
@@ -278,6 +280,18 @@ def test_owners_are_reused_only_at_the_cap() -> None:
     assert made.acquire(b"J") is made.workers[names[0]]
     assert made.acquire(b"J") is None
     assert made.expire(1e9) == []  # none of them is asked to leave
+
+
+@pytest.mark.parametrize("leases", [20, 200])
+def test_the_spare_workers_do_not_become_owners_beyond_the_cap(leases: int) -> None:
+    made = pool(cpus=2, extra=1)
+    for _ in range(leases):
+        ready(made, *(b"%d" % (len(made.workers) + i) for i in range(made.forks(0))))
+        worker = made.acquire(b"J")
+        assert worker is not None
+        made.owns(worker.worker_id, True)
+        made.release(worker.worker_id, 0)
+    assert sum(worker.owns for worker in made.workers.values()) == OWNERS_MIN
 
 
 def test_owners_are_reused_when_workers_fail_to_start() -> None:
