@@ -2,6 +2,8 @@
 
 Role: shell. `rich` is imported on first use. Its markup and emoji codes are disabled, so brackets and colons in users'
 names print unchanged.
+
+Rejected: `rich.table.Table`, which takes a millisecond for each row of a list of tasks.
 """
 
 from __future__ import annotations
@@ -11,14 +13,17 @@ import re
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 from ftray.base.wire.text import visible
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions
-    from rich.table import Table
+    from rich.segment import Segment
 
+GAP = "  "
 FILE_COLUMNS = 160
 """The width of tables when the output is not a terminal."""
 WRAPPED_COLUMNS = 12
@@ -37,6 +42,16 @@ def console() -> Console:
     return RichConsole(width=width, markup=False, emoji=False, highlight=False)
 
 
+@dataclass(slots=True)
+class _Column:
+    index: int
+    width: int
+    readable_width: int
+    is_whole: bool
+    folds: bool
+    """Whether a word that is too long continues on the next line, instead of ending in an ellipsis."""
+
+
 class Rows:
     """A table in the style of all commands."""
 
@@ -45,30 +60,52 @@ class Rows:
         self._rows: list[tuple[tuple[str, ...], str]] = []
 
     def add(self, *cells: str | list[str], style: str = "") -> None:
-        """Adds a row. A list is a cell with several lines."""
-        lines = (cell if isinstance(cell, list) else [cell] for cell in cells)
+        """Adds a row. A list is a cell with several lines, and missing cells are empty."""
+        missing = [""] * (len(self._columns) - len(cells))
+        lines = (cell if isinstance(cell, list) else [cell] for cell in (*cells, *missing))
         self._rows.append((tuple("\n".join(map(visible, each)) for each in lines), style))
 
-    def __rich_console__(self, _: Console, options: ConsoleOptions) -> Iterator[Table]:
-        from rich.table import Table as RichTable
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Segment]:
+        from rich.cells import cell_len, set_cell_size
+        from rich.segment import Segment
+        from rich.text import Text
 
-        cells = [[row[index] for row, _ in self._rows if index < len(row)] for index in range(len(self._columns))]
-        whole = list(map(_stays_whole, self._columns, cells))
-        widths = {}
-        for index, column in enumerate(self._columns):
-            widest = max(map(len, cells[index]), default=0)
-            widths[index] = 2 + max(len(column), widest if whole[index] else min(widest, WRAPPED_COLUMNS))
-        for column in _SECONDARY:
-            if sum(widths.values()) > options.max_width + 2 and column in self._columns[1:]:
-                del widths[self._columns.index(column)]
-        table = RichTable(box=None, pad_edge=False, header_style="bold")
-        for index in widths:
-            column = self._columns[index]
-            folds = whole[index] or column.endswith("_id") or column == "name"
-            table.add_column(column, no_wrap=whole[index], overflow="fold" if folds else "ellipsis")
-        for row, style in self._rows:
-            table.add_row(*(row[index] for index in widths if index < len(row)), style=style)
-        yield table
+        def lines(cell: str, column: _Column) -> list[str]:
+            if "\n" not in cell and cell_len(cell) <= column.width:
+                return [cell]
+            wrapped = Text(cell).wrap(console, column.width, overflow="fold" if column.folds else "ellipsis")
+            return [line.plain for line in wrapped]
+
+        columns = self._layout(options.max_width)
+        for row, style in [(self._columns, "bold"), *self._rows]:
+            for parts in zip_longest(*(lines(row[column.index], column) for column in columns), fillvalue=""):
+                text = GAP.join(set_cell_size(part, column.width) for part, column in zip(parts, columns))
+                yield Segment(text.rstrip(), console.get_style(style or "none"))
+                yield Segment.line()
+
+    def _layout(self, width: int) -> list[_Column]:
+        """Leaves out secondary columns, and then narrows the widest that may wrap. The console crops any excess."""
+        from rich.cells import cell_len
+
+        columns = []
+        for index, name in enumerate(self._columns):
+            cells = [row[index] for row, _ in self._rows]
+            whole = _stays_whole(name, cells)
+            widest = max(map(cell_len, "\n".join([name, *cells]).split("\n")))
+            least = widest if whole else min(widest, max(len(name), WRAPPED_COLUMNS))
+            folds = name.endswith("_id") or name == "name"
+            columns.append(_Column(index, min(widest, width), least, whole, folds))
+        for name in _SECONDARY:
+            if _joined_width([column.readable_width for column in columns]) > width:
+                columns = [column for column in columns if column.index == 0 or self._columns[column.index] != name]
+        if wrapping := [column for column in columns if not column.is_whole]:
+            for _ in range(_joined_width([column.width for column in columns]) - width):
+                max(wrapping, key=lambda column: column.width).width -= 1
+        return [column for column in columns if column.width > 0]
+
+
+def _joined_width(widths: list[int]) -> int:
+    return sum(widths) + len(GAP) * (len(widths) - 1)
 
 
 def _stays_whole(column: str, cells: list[str]) -> bool:

@@ -29,6 +29,32 @@ def test_names_are_shown_as_they_are() -> None:
     assert "[bold]x[/] :heart:\\x1b[31m\\n  one" in out.getvalue() and "\n  " in out.getvalue()
 
 
+def printed_tasks(count: int, width: int) -> list[str]:
+    rows = Rows("task_id", "name", "pid", "reason")
+    for number in range(count):
+        rows.add(f"3fa85f..{number:08x}", "日本語_train_model", "4711", "it waits for /a/very/long/path")
+    out = io.StringIO()
+    Console(file=out, width=width).print(rows)
+    return out.getvalue().splitlines()
+
+
+def test_a_narrow_table_keeps_its_ids_and_wraps_its_text() -> None:
+    assert printed_tasks(1, 46) == [
+        "task_id           name           reason",
+        "3fa85f..00000000  日本語_train_  it waits for",
+        "                  model          /a/very/long…",
+    ]
+
+
+@pytest.mark.parametrize("count", [10, 100])
+def test_cells_that_fit_are_not_rendered_one_by_one(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rendered = []
+    render = Console.render
+    monkeypatch.setattr(Console, "render", lambda *arguments: rendered.append(1) or render(*arguments))
+    assert len(printed_tasks(count, 160)) == 1 + count
+    assert len(rendered) == 1
+
+
 def test_a_cluster_that_is_gone_for_a_while(capsys: pytest.CaptureFixture[str]) -> None:
     answers = iter([STATUS, Failure("it does not answer", "look into its log"), STATUS])
 
