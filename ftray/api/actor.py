@@ -298,15 +298,17 @@ class ActorClass(Makes[T, P]):
         options = self._ftray_options
         name = self.__wrapped__.__name__
         pending_max = options.get("max_pending_calls")
+        groups = options.get("concurrency_groups") or {}
         return HandleFacts(
             class_name=name,
             methods=known.methods,
             max_task_retries=actor_facts.restart_limit(options, "max_task_retries"),
             max_pending_calls=-1 if pending_max is None else pending_max,
-            groups=tuple(options.get("concurrency_groups") or ()),
+            groups=tuple(groups),
             out_of_order=actor_facts.out_of_order(options, known.asynchronous, name),
             durable=bool(options.get("durable")),
             is_internal=hasattr(self.__wrapped__, "__ftray_internal__"),
+            concurrency_max=max([options.get("max_concurrency") or 1, *groups.values()]),
         )
 
     def _ftray_redefine(self, cls: type) -> None:
@@ -599,6 +601,7 @@ def current_actor(core: Core) -> ActorHandle:
         groups=tuple(creation.concurrency_groups),
         out_of_order=creation.out_of_order,
         durable=creation.durable,
+        concurrency_max=max([creation.max_concurrency, *creation.concurrency_groups.values()]),
     )
     record = ask_gcs(core, "current_actor", core.gcs.actor, worker.actor_id)
     if record is None:

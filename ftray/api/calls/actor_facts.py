@@ -94,6 +94,8 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     """Whether ftray makes the actor's calls, so that a user cannot give them options."""
     checkpoints: bytes = b""
     """The actor's key, if the results of some methods are stored (`api/checkpoints/methods.py`)."""
+    concurrency_max: int = 1
+    """The largest limit that an option gives to a concurrency group, including the default group."""
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):

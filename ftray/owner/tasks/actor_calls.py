@@ -116,7 +116,8 @@ class ActorCalls:
         self.inflight: dict[bytes, TaskRecord] = {}
         """The pushed calls of all lanes, oldest first."""
         self.inflight_max = inflight_max
-        """The most calls of one lane that are in flight."""
+        """The most calls of one lane that are in flight. A handle raises it to the number that the actor runs at once,
+        because those calls may wait for each other."""
         self.lanes: dict[str, Lane] = {}
         """The lanes of concurrency groups, created on first use."""
         self.grouped = 0

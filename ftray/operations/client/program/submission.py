@@ -148,7 +148,8 @@ def _describe_class(cls: ClassQueue) -> m.SchedulingClass:
 
 
 def _describe_callee(calls: ActorCalls) -> m.Callee:
-    return m.Callee(calls.actor_id, calls.name, calls.out_of_order, calls.pending_max, calls.durable is not None)
+    is_durable = calls.durable is not None
+    return m.Callee(calls.actor_id, calls.name, calls.out_of_order, calls.pending_max, calls.inflight_max, is_durable)
 
 
 class _ClientCreator(ActorCreator):

@@ -84,6 +84,7 @@ class Submissions:
             calls = actors.watch(callee.actor_id, callee.class_name)
             calls.out_of_order = callee.out_of_order
             calls.pending_max = callee.pending_max
+            calls.inflight_max = callee.inflight_max
             if callee.is_durable:
                 actors.mark_durable(calls)
         return calls

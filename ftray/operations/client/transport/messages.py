@@ -59,6 +59,7 @@ class Callee(Struct, array_like=True):
     class_name: str
     out_of_order: bool
     pending_max: int
+    inflight_max: int
     is_durable: bool
 
 
