@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from ftray.base import system
@@ -43,9 +43,6 @@ class AsyncioLane(Lane):
         except RuntimeError:
             pass  # closed by user code
 
-    def calls(self) -> Iterable[bytes]:
-        return [message.task_id for _, message in list(self.tasks.values())]
-
     def run(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
@@ -56,6 +53,7 @@ class AsyncioLane(Lane):
         self.running += 1
         task = self.loop.create_task(self.call(link, message, payload))
         self.tasks[task] = (link, message)
+        self.cancellers[message.task_id] = task
         task.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
@@ -68,17 +66,9 @@ class AsyncioLane(Lane):
             self.on_replied()
         elif isinstance(error := task.exception(), Exception):  # Not the method's, which `call` has answered.
             host.runtime.reactor.internal_error("a call of the actor", error)
-        self.running -= 1
-        if self.waiting:
-            self.start_waiting()
+        self.on_ended(message.task_id, task)
         if self._pause is not None and not self.tasks:
             self.resume()
-
-    def cancel(self, task_id: bytes) -> None:
-        for task, (_, message) in self.tasks.items():
-            if message.task_id == task_id:
-                task.cancel()
-                return
 
     def on_replied(self) -> None:
         now = system.perf_counter()

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType
-from typing import Any
+from typing import Any, Protocol
 
 from ftray.base import system
 from ftray.base.wire.messages import ActorCreation, PushActorTask
@@ -41,6 +41,12 @@ EXIT_TIMEOUT_S = 6.0
 Call = tuple[Link, PushActorTask, Any]
 
 
+class Canceller(Protocol):
+    """What cancels a running call: its asyncio task, or its cancel scope of trio."""
+
+    def cancel(self) -> object: ...
+
+
 class Lane:
     """One concurrency group and its event loop."""
 
@@ -51,6 +57,8 @@ class Lane:
         """The thread's name. The default group uses the main thread."""
         self.limit = limit
         self.running = 0
+        self.cancellers: dict[bytes, Canceller] = {}
+        """The latest attempt of each running call. Any thread may read this."""
         self.waiting: deque[Call] = deque()
         self.thread: system.Thread | None = None
         self._inbox: deque[Call] = deque()
@@ -60,10 +68,6 @@ class Lane:
 
     def call_soon(self, function: Callable[[], Any]) -> None:
         """Schedules a function in the loop. Dropped if the loop has ended."""
-        raise NotImplementedError
-
-    def calls(self) -> Iterable[bytes]:
-        """The calls that run here."""
         raise NotImplementedError
 
     def post(self, call: Call) -> None:
@@ -108,7 +112,16 @@ class Lane:
 
     def cancel(self, task_id: bytes) -> None:
         """Cancels a call if it runs here."""
-        raise NotImplementedError
+        if (canceller := self.cancellers.get(task_id)) is not None:
+            canceller.cancel()
+
+    def on_ended(self, task_id: bytes, canceller: Canceller) -> None:
+        """Gives the place of a call that has ended to the next one."""
+        if self.cancellers.get(task_id) is canceller:
+            del self.cancellers[task_id]
+        self.running -= 1
+        if self.waiting:
+            self.start_waiting()
 
     def on_replied(self) -> None:
         """Writes a ready reply now or very soon, regardless of other coroutines."""
@@ -264,7 +277,7 @@ class LoopMode(BaseMode):
         self.stop_main()
 
     def running(self) -> Iterable[bytes]:
-        return [task_id for lane in self.lanes.values() for task_id in lane.calls()]
+        return [task_id for lane in self.lanes.values() for task_id in tuple(lane.cancellers)]
 
     # --- both --------------------------------------------------------------------------------------------------------
 
@@ -279,7 +292,7 @@ class LoopMode(BaseMode):
         raise NotImplementedError
 
     def cancel(self, task_id: bytes) -> bool:
-        running = task_id in self.running()
+        running = any(task_id in lane.cancellers for lane in self.lanes.values())
         if not running and self._cancel_queued(task_id):
             return True
         for lane in self.lanes.values():

@@ -7,7 +7,7 @@ create objects that need one.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
@@ -31,7 +31,6 @@ class TrioLane(Lane):
         super().__init__(mode, name, limit)
         self.stopping = trio.Event()
         self.nursery: trio.Nursery
-        self._scopes: dict[bytes, trio.CancelScope] = {}
         self._token: trio.lowlevel.TrioToken | None = None
         self._functions: deque[Callable[[], Any]] = deque()
 
@@ -45,9 +44,6 @@ class TrioLane(Lane):
                 token.run_sync_soon(self._call_functions)
             except trio.RunFinishedError:
                 pass
-
-    def calls(self) -> Iterable[bytes]:
-        return tuple(self._scopes)
 
     def run(self) -> None:
         trio.run(self._serve)
@@ -72,7 +68,7 @@ class TrioLane(Lane):
     def start(self, link: Link, message: PushActorTask, payload: Any) -> None:
         self.running += 1
         scope = trio.CancelScope()
-        self._scopes[message.task_id] = scope
+        self.cancellers[message.task_id] = scope
         self.nursery.start_soon(self._run_call, scope, link, message, payload)
 
     async def _run_call(self, scope: trio.CancelScope, link: Link, message: PushActorTask, payload: Any) -> None:
@@ -80,18 +76,9 @@ class TrioLane(Lane):
             with scope:
                 await self.call(link, message, payload)
         finally:
-            if self._scopes.get(message.task_id) is scope:
-                del self._scopes[message.task_id]
-            self.running -= 1
-            if self.waiting:
-                self.start_waiting()
+            self.on_ended(message.task_id, scope)
             if self.host.state.exit_reason:
                 self.mode.on_exit()
-
-    def cancel(self, task_id: bytes) -> None:
-        scope = self._scopes.get(task_id)
-        if scope is not None:
-            scope.cancel()
 
     def on_replied(self) -> None:
         self.host.flush()
