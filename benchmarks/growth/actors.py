@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 from typing import Any
 
 import ftray
 from benchmarks.checks import check
 from benchmarks.growth.meter import Run
 from benchmarks.growth.tasks import count_errors, remote_echo
-from ftray.exceptions import ActorDiedError
+from ftray.exceptions import ActorDiedError, TaskCancelledError
 from ftray.util import DurableDict
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
@@ -45,10 +46,16 @@ class Counter:
 
 class Barrier:
     def __init__(self, parties: int) -> None:
-        self.barrier = asyncio.Barrier(parties)
+        self.parties = parties
+        self.waiting: list[asyncio.Future[int]] = []
 
     async def meet(self) -> int:
-        return await self.barrier.wait()
+        """Returns the caller's place. The cancellations of `asyncio.Barrier` would take quadratic time themselves."""
+        self.waiting.append(asyncio.get_running_loop().create_future())
+        if len(self.waiting) == self.parties:
+            for place, future in enumerate(self.waiting):
+                future.set_result(place)
+        return await self.waiting[-1]
 
     async def nap(self, value: int) -> int:
         await asyncio.sleep(SLOW_CALL_S)
@@ -82,6 +89,18 @@ def waiting_calls(run: Run, size: int) -> None:
     with run.measured():
         places = ftray.get([barrier.meet.remote() for _ in range(size)])
     check("places", sorted(places), list(range(size)))
+
+
+def cancelled_calls(run: Run, size: int) -> None:
+    """Running calls of an async actor are cancelled in random order."""
+    barrier: Any = ftray.remote(max_concurrency=size + 1)(Barrier).remote(size + 1)
+    refs = [barrier.meet.remote() for _ in range(size)]
+    ftray.get(barrier.nap.remote(0))
+    with run.measured():
+        for ref in random.Random(size).sample(refs, size):
+            ftray.cancel(ref)
+        count = count_errors(refs, TaskCancelledError)
+    check("cancelled calls", count, size)
 
 
 def calls_from_tasks(run: Run, size: int, **options: Any) -> None:

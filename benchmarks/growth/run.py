@@ -68,6 +68,7 @@ def _costs(program: Callable[[Run, int], None], run: Run, sizes: list[int]) -> l
 def _session(interface: str, settings: dict[str, Any]) -> Iterator[Cluster | None]:
     """Starts and joins a local session, or a cluster for a client and for a row whose settings have `cluster`."""
     store_bytes = round(settings["store_mb"] * 1e6)
+    os.environ["FTRAY_INFEASIBLE_TIMEOUT_MS"] = "600000"  # Some programs keep work waiting for an absent resource.
     if interface == ALIAS.label:
         ftray.compat.install()  # `ray` is then the module `ftray`, so the programs need no second form.
     if interface != CLIENT.label and "cluster" not in settings:
