@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 
 from benchmarks.client import rows as client
 from benchmarks.compaction import rows as compaction
+from benchmarks.envelope import rows as envelope
 from benchmarks.everyday import rows as everyday
 from benchmarks.graphs import rows as graphs
 from benchmarks.growth import rows as growth
@@ -30,6 +31,7 @@ CATALOG: dict[str, Sequence[Row]] = {
     "memory": memory.ROWS,
     "graphs": graphs.ROWS,
     "growth": growth.ROWS,
+    "envelope": envelope.ROWS,
     "spot": spot.ROWS,
     "libraries": libraries.ROWS,
     "preload": preload.ROWS,

@@ -111,27 +111,27 @@ class Ray(RunningSystem):
 
 class Dask(RunningSystem):
     def __init__(self, client: Any) -> None:
-        self._client = client
+        self.client = client
 
     def warm(self, modules: Sequence[str]) -> None:
         with tempfile.TemporaryDirectory() as folder:
-            self._client.run(import_and_meet, modules, folder)
+            self.client.run(import_and_meet, modules, folder)
 
     def spilled_bytes(self) -> int | None:
-        return _written_by(map(psutil.Process, self._client.run(os.getpid).values()))
+        return _written_by(map(psutil.Process, self.client.run(os.getpid).values()))
 
 
 class Frisky(RunningSystem):
     """A scheduler for Dask that is written in Rust. Its client makes itself Dask's default."""
 
     def __init__(self, client: Any) -> None:
-        self._client = client
+        self.client = client
 
     def warm(self, modules: Sequence[str]) -> None:
         with tempfile.TemporaryDirectory() as folder:
             # The client has no `run`, and might take equal calls for one task.
-            calls = [self._client.submit(import_and_meet, modules, folder, key=f"{folder}-{i}") for i in range(CPUS)]
-            self._client.gather(calls)
+            calls = [self.client.submit(import_and_meet, modules, folder, key=f"{folder}-{i}") for i in range(CPUS)]
+            self.client.gather(calls)
 
 
 @contextmanager
