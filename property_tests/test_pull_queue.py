@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from unittest.mock import patch
+
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from support.plugins.hypothesis_profiles import sequences
@@ -9,6 +12,7 @@ from support.plugins.hypothesis_profiles import sequences
 from ftray.store.pull_queue import PullQueue
 
 BYTES_MAX = 100
+PULLS_PER_SOURCE = 2
 objects = st.integers(0, 7).map(lambda number: b"object%d" % number)
 
 
@@ -17,6 +21,8 @@ class Pulls(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        self.limit = patch("ftray.store.pull_queue.PULLS_PER_SOURCE", PULLS_PER_SOURCE)
+        self.limit.start()
         self.queue = PullQueue(BYTES_MAX)
         self.wanted: dict[bytes, set[int]] = {}
         self.urgency: dict[bytes, int] = {}
@@ -24,11 +30,24 @@ class Pulls(RuleBasedStateMachine):
 
     @staticmethod
     def size(object_id: bytes) -> int:
-        return 30 * (object_id[-1] - ord("0"))  # the largest are larger than the bound
+        return (0, 1, 2, 10, 30, 60, 90, 210)[int(object_id[-1:])]  # the largest is larger than the bound
+
+    @staticmethod
+    def source(object_id: bytes) -> bytes:
+        return b"near" if int(object_id[-1:]) % 3 else b"far"
+
+    def full_sources(self) -> set[bytes]:
+        counts = Counter(map(self.source, self.running))
+        assert max(counts.values(), default=0) <= PULLS_PER_SOURCE
+        return {source for source, count in counts.items() if count == PULLS_PER_SOURCE}
+
+    def waiting(self) -> set[bytes]:
+        """The objects that only urgency and the bound on bytes can hold back."""
+        return {x for x in self.wanted.keys() - self.running if self.source(x) not in self.full_sources()}
 
     @rule(object_id=objects, urgency=st.integers(0, 2), who=st.integers(0, 3))
     def want(self, object_id: bytes, urgency: int, who: int) -> None:
-        self.queue.want(object_id, self.size(object_id), urgency, who)
+        self.queue.want(object_id, self.source(object_id), self.size(object_id), urgency, who)
         self.wanted.setdefault(object_id, set()).add(who)
         if object_id not in self.running:
             self.urgency[object_id] = min(urgency, self.urgency.get(object_id, 9))
@@ -48,10 +67,13 @@ class Pulls(RuleBasedStateMachine):
     @rule()
     def begin(self) -> None:
         for pull in self.queue.begin():
-            waiting = self.wanted.keys() - self.running
+            waiting = self.waiting()
+            assert pull.object_id in waiting, "its source has too many pulls"
             assert self.urgency[pull.object_id] == min(self.urgency[x] for x in waiting), "somebody is more urgent"
             self.running.add(pull.object_id)
         assert self.running or not self.wanted, "nothing runs, though something is wanted"
+        if waiting := self.waiting():
+            assert sum(map(self.size, self.running)) + max(map(self.size, waiting)) > BYTES_MAX, "another pull fits"
 
     @rule(number=st.integers(0, 100))
     def done(self, number: int) -> None:
@@ -66,13 +88,13 @@ class Pulls(RuleBasedStateMachine):
         assert len(self.running) < 2 or sum(map(self.size, self.running)) <= BYTES_MAX
 
     def teardown(self) -> None:
-        for _ in range(10):
+        try:
             self.begin()
-            self.done(0)
-        self.begin()
-        while self.running:
-            self.done(0)
-            self.begin()
+            while self.running:
+                self.done(0)
+                self.begin()
+        finally:
+            self.limit.stop()
         assert not self.queue.pulls and not self.wanted
 
 

@@ -192,3 +192,16 @@ def lost(run: Run, size: int, drained: bool = False) -> None:
     del refs
     run.cluster.remove_node(other, allow_graceful=False)
     check("values", values, list(range(size)))
+
+
+def fetched(run: Run, size: int) -> None:
+    """One `get` reads results from another node's store."""
+    load = remote_load(110_000)
+    node = run.cluster.add_node(num_cpus=2)
+    refs = [load.remote(i) for i in range(size)]
+    ftray.wait(refs, num_returns=size, fetch_local=False)
+    with run.measured():
+        values = [block[0] for block in ftray.get(refs)]
+    del refs
+    run.cluster.remove_node(node, allow_graceful=False)
+    check("values", values, list(range(size)))

@@ -145,6 +145,7 @@ ROWS = (
         (FTRAY, CLIENT),
         settings=NODES | SMALL_STORE,
     ),
+    _on_nodes("fetched", "objects:fetched", 200, "results from another node, in one `get`"),
     _on_nodes("lost", "objects:lost", 100, "results on a lost node"),
     _on_nodes("drained", "objects:lost", 100, "results on a drained node", drained=True),
     _row("calls", "actors:calls", 2_000, "calls of an actor"),

@@ -7,6 +7,7 @@ Rules
   a queued pull.
 - At most `bytes_max` are in flight, but always at least one pull, so running pulls finish soon and their space is put
   to use. Space for the whole object is allocated when its pull starts, never while it is queued.
+- At most `PULLS_PER_SOURCE` come from one node, since each needs a connection. A silent node so delays only its own.
 - A pull without waiters is cancelled, running or not.
 
 Rejected: all at once (each holds space that the others wait for); the smallest first (a large one would starve).
@@ -14,8 +15,9 @@ Rejected: all at once (each holds space that the others wait for); the smallest 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Hashable
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 
 import msgspec
 
@@ -23,43 +25,49 @@ GET = 0
 ARGUMENT = 1
 AHEAD = 2
 """The priorities of pulls, the most urgent first."""
+PULLS_PER_SOURCE = 16
 
 
 class Pull(msgspec.Struct, eq=False):
     object_id: bytes
+    source: bytes
     size: int
     urgency: int
     wanted_by: dict[Hashable, None] = {}
     running: bool = False
 
 
-class PullQueue:
-    """A priority queue of pulls with a limit on the bytes in flight."""
+_Entry = tuple[int, int, Pull]
+"""A queued pull, behind its urgency and its number."""
 
-    __slots__ = ("_bytes", "_count", "_heap", "_number", "bytes_max", "pulls")
+
+class PullQueue:
+    """A priority queue of pulls, with limits on those in flight."""
+
+    __slots__ = ("_bytes", "_heaps", "_number", "_running", "bytes_max", "pulls")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.pulls: dict[bytes, Pull] = {}
-        self._heap: list[tuple[int, int, Pull]] = []
-        """The pulls by urgency and number. Stale entries are skipped."""
+        self._heaps: dict[bytes, list[_Entry]] = {}
+        """The queued pulls by source. Stale entries are skipped."""
         self._number = 0
         self._bytes = 0
-        self._count = 0
-        """The number of running pulls."""
+        self._running = Counter[bytes]()
+        """The number of running pulls by source."""
 
-    def want(self, object_id: bytes, size: int, urgency: int, who: Hashable) -> None:
+    def want(self, object_id: bytes, source: bytes, size: int, urgency: int, who: Hashable) -> None:
         """Adds `who` as a waiter for the object."""
         pull = self.pulls.get(object_id)
         if pull is None:
-            pull = self.pulls[object_id] = Pull(object_id, size, urgency)
+            pull = self.pulls[object_id] = Pull(object_id, source, size, urgency)
         elif pull.running or urgency >= pull.urgency:
             pull.wanted_by[who] = None
             return
         pull.urgency = urgency
         pull.wanted_by[who] = None
         self._number += 1
-        heappush(self._heap, (urgency, self._number, pull))
+        heappush(self._heaps.setdefault(pull.source, []), (urgency, self._number, pull))
 
     def give_up(self, object_id: bytes, who: Hashable) -> bool:
         """Removes a waiter. True if a running pull has none left: stop it, then call `done`."""
@@ -76,23 +84,36 @@ class PullQueue:
     def begin(self) -> list[Pull]:
         """Returns the pulls that may start now, and marks them as running."""
         begun = []
-        while self._heap:
-            urgency, _, pull = self._heap[0]
-            if pull.running or pull.urgency != urgency or self.pulls.get(pull.object_id) is not pull:
-                heappop(self._heap)
-                continue
-            if self._count and self._bytes + pull.size > self.bytes_max:
+        firsts = [entry for source in list(self._heaps) if (entry := self._first(source))]
+        heapify(firsts)
+        while firsts:
+            _, _, pull = heappop(firsts)
+            if self._running and self._bytes + pull.size > self.bytes_max:
                 break
-            heappop(self._heap)
             pull.running = True
-            self._count += 1
+            self._running[pull.source] += 1
             self._bytes += pull.size
             begun.append(pull)
+            if entry := self._first(pull.source):
+                heappush(firsts, entry)
         return begun
+
+    def _first(self, source: bytes) -> _Entry | None:
+        """The next pull from a source, unless that has too many running."""
+        heap = self._heaps[source]
+        while heap:
+            urgency, _, pull = heap[0]
+            if not pull.running and pull.urgency == urgency and self.pulls.get(pull.object_id) is pull:
+                return heap[0] if self._running[source] < PULLS_PER_SOURCE else None
+            heappop(heap)
+        del self._heaps[source]
+        return None
 
     def done(self, object_id: bytes) -> Collection[Hashable]:
         """Removes a running pull that succeeded or failed. Returns its waiters."""
         pull = self.pulls.pop(object_id)
-        self._count -= 1
+        self._running[pull.source] -= 1
+        if not self._running[pull.source]:
+            del self._running[pull.source]
         self._bytes -= pull.size
         return pull.wanted_by.keys()

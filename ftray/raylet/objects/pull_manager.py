@@ -146,7 +146,7 @@ class PullManager:
         self._demand = demand
         self._queue = PullQueue(store.arena.size_bytes // STORE_SHARE)
         self._places: dict[bytes, RemoteLocation] = {}
-        self._requests: dict[bytes, list[_Request]] = {}
+        self._requests: dict[bytes, dict[_Request, None]] = {}
         """The pending requests, by client."""
         self._fetching: dict[int, bytes] = {}
         """Pull number -> the object that awaits space or is being fetched."""
@@ -232,11 +232,11 @@ class PullManager:
         request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
             return False
-        self._requests.setdefault(request.client.worker_id, []).append(request)
+        self._requests.setdefault(request.client.worker_id, {})[request] = None
         request.fetched = [object_id for object_id in wanted if self._hold(object_id)]
         for object_id in tuple(request.missing):
             place = self._places.setdefault(object_id, wanted[object_id])
-            self._queue.want(object_id, place.size, urgency, request)
+            self._queue.want(object_id, place.node_id, place.size, urgency, request)
         self._reactor.call_later(0, self._start_pulls)  # not before the caller knows that it waits
         return True
 
@@ -278,10 +278,10 @@ class PullManager:
             self._release_holds(request)
 
     def _forget(self, request: _Request) -> bool:
-        requests = self._requests.get(request.client.worker_id, [])
+        requests = self._requests.get(request.client.worker_id, {})
         if request not in requests:
             return False
-        requests.remove(request)
+        del requests[request]
         if not requests:
             del self._requests[request.client.worker_id]
         return True

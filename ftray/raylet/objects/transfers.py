@@ -42,6 +42,7 @@ from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER
 from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
+from ftray.store.pull_queue import PULLS_PER_SOURCE
 from ftray.store.same_machine import PLACE, ArenaAddress, Neighbour, pack_arena_address
 
 log = logging.getLogger("ftray.raylet")
@@ -51,8 +52,7 @@ T = TypeVar("T")
 COPY_BYTES = 8 << 20
 """Bytes copied from memory to memory before yielding to other tasks."""
 IDLE_S = 30.0
-IDLE_MAX = 8
-"""The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
+"""How long the server keeps an idle connection open."""
 
 
 class Fetched(msgspec.Struct, frozen=True):
@@ -338,7 +338,7 @@ class Transfers:
 
     def _put_back(self, stream: Stream, address: str, is_usable: bool) -> None:
         idle = self._idle.setdefault(address, [])
-        if is_usable and len(idle) < IDLE_MAX:
+        if is_usable and len(idle) < PULLS_PER_SOURCE:
             idle.append(stream)
         else:
             stream.sock.close()
