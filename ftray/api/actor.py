@@ -308,7 +308,7 @@ class ActorClass(Makes[T, P]):
             out_of_order=actor_facts.out_of_order(options, known.asynchronous, name),
             durable=bool(options.get("durable")),
             is_internal=hasattr(self.__wrapped__, "__ftray_internal__"),
-            concurrency_max=max([options.get("max_concurrency") or 1, *groups.values()]),
+            concurrency=actor_facts.max_concurrency(options, known.asynchronous) + sum(groups.values()),
         )
 
     def _ftray_redefine(self, cls: type) -> None:
@@ -339,7 +339,6 @@ class ActorClass(Makes[T, P]):
         self, core: Core, actor_id: bytes, info: FunctionInfo, packed: bytes, facts: HandleFacts, asynchronous: bool
     ) -> tuple[ActorCreation, RegisterActor]:
         options = self._ftray_options
-        concurrency = options.get("max_concurrency")
         detached = _is_detached(core, options)
         max_restarts = actor_facts.restart_limit(options, "max_restarts")
         name = options.get("name") or ""
@@ -358,7 +357,7 @@ class ActorClass(Makes[T, P]):
             args=packed,
             deps=(),
             inline=(),
-            max_concurrency=(1000 if asynchronous else 1) if concurrency is None else concurrency,
+            max_concurrency=actor_facts.max_concurrency(options, asynchronous),
             max_task_retries=facts.max_task_retries,
             asynchronous=(options.get("event_loop") or "asyncio") if asynchronous else "",
             owner=core.runtime.worker_id,
@@ -601,7 +600,7 @@ def current_actor(core: Core) -> ActorHandle:
         groups=tuple(creation.concurrency_groups),
         out_of_order=creation.out_of_order,
         durable=creation.durable,
-        concurrency_max=max([creation.max_concurrency, *creation.concurrency_groups.values()]),
+        concurrency=creation.max_concurrency + sum(creation.concurrency_groups.values()),
     )
     record = ask_gcs(core, "current_actor", core.gcs.actor, worker.actor_id)
     if record is None:
