@@ -67,7 +67,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The serialized size of the values of `put(..., cached=True)` that one process keeps. A larger value is kept
     alone. 0 turns the cache off."""
     lease_linger_ms: int = 100
-    """How long an owner keeps an idle lease that no other owner needs."""
+    """How long an owner keeps an idle lease that no other owner needs, or an unused connection to an actor."""
     lease_want_max: int = 256
     """The most leases one owner asks for in one scheduling class. A value of 256 or more applies to each node in
     use."""

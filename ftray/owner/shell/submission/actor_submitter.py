@@ -62,6 +62,7 @@ from ftray.owner.shell.submission.actor_errors import (
 from ftray.owner.shell.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.owner.shell.submission.cut_off_calls import CutOffCalls
 from ftray.owner.shell.submission.dependencies import DependencyResolver
+from ftray.owner.shell.submission.idle_channels import IdleChannels
 from ftray.owner.shell.submission.retirement import Retirement
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_manager import TaskManager
@@ -120,6 +121,7 @@ class ActorSubmitter:
         self._exits: dict[bytes, ActorRecord] = {}
         """The records of actors that have exited, while their last replies may be on their way."""
         self._out_bytes_max = OUT_BYTES_MAX
+        self._idle = IdleChannels(runtime)
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self._constructor_errors = ConstructorErrors(objects.error_reports, self.calls)
         peers.serve(ConstructorFailed, self._constructor_errors.on_failed)
@@ -136,7 +138,8 @@ class ActorSubmitter:
         """An actor's call queue. First use creates it and watches the actor's record."""
         calls = self.calls.get(actor_id)
         if calls is None:
-            calls = ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
+            idle = self._idle.take(actor_id, self)
+            calls = idle or ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
             self.calls[actor_id] = calls
             self.handles.add(calls.handle_id)
             self._raylet.note_exit_reports()
@@ -157,15 +160,16 @@ class ActorSubmitter:
         """Handles the release of an actor's last handle in this process, or for an actor created here anywhere."""
         self.retirement.on_handle_freed(object_id[:TASK_ID_BYTES])
         calls = self.calls.get(object_id[:TASK_ID_BYTES])
+        ends_actor = object_id[:TASK_ID_BYTES] in self.creation.owned
         if calls is None:
             self.handles.discard(object_id)
         elif self.creation.on_handle_freed(calls):
-            self.forget(calls.actor_id)
+            self.forget(calls.actor_id, may_return=not (ends_actor or self._features.logs_calls()))
         else:
             calls.unowned = True
 
-    def forget(self, actor_id: bytes) -> None:
-        """Drops the state of an actor that is no longer needed here."""
+    def forget(self, actor_id: bytes, may_return: bool = False) -> None:
+        """Drops the state of an actor that is no longer needed here. `may_return`: a handle may arrive again."""
         calls = self.calls.pop(actor_id, None)
         if not self.retirement.has(actor_id):
             self.handles.discard(actor_id + INDEX0)
@@ -177,6 +181,9 @@ class ActorSubmitter:
             self._gcs.unwatch_actor(actor_id)
             if calls.link is not None:
                 self._features.before_channel_closed(calls)
+                if may_return and calls.state == ALIVE and calls.link.handshake is None and not calls.unfinished:
+                    self._idle.keep(calls)
+                    return
                 link, calls.link = calls.link, None
                 link.tag = None
                 link.close("no handle is left")
@@ -532,6 +539,9 @@ class ActorSubmitter:
             self._tasks.history.forget_actor(actor_id)
             calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
             self._connect(calls)
+        elif link is not None and calls.state == ALIVE and not calls.live:  # The channel has been idle.
+            calls.live = True
+            self.pump(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
 
