@@ -6,7 +6,7 @@ need most of an hour for a million queued tasks, so that row has a tenth, and th
 
 from __future__ import annotations
 
-from functools import partial
+from typing import Any
 
 from benchmarks.rows import BEST, COMPARISONS, DASK, FTRAY, RAY, Row, Suite, Target
 
@@ -17,22 +17,19 @@ SUITE = Suite(
     COMPARISONS,
     settings={"store_mb": 3_000},
 )
-_row = partial(Row, SUITE, systems=(FTRAY, RAY, DASK), targets=[Target(5, BEST)])
-_shape = partial(_row, group="shapes")
+
+
+def _row(name: str, title: str, program: str, count: int, **properties: Any) -> Row:
+    usual: dict[str, Any] = {"systems": (FTRAY, RAY, DASK), "group": program.partition(":")[0]}
+    return Row(SUITE, name, title, program, targets=[Target(5, BEST)], arguments={"count": count}, **usual | properties)
+
 
 ROWS = (
-    _shape("arguments", "10,000 objects of 80 KB as one task's arguments", "shapes:arguments", arguments={"count": 10_000}),
-    _shape("returns", "3,000 results of 80 KB from one task", "shapes:returns", arguments={"count": 3_000}),
-    _shape("get", "10,000 objects of 160 KB in one `get`", "shapes:gather", arguments={"count": 10_000}),
-    _shape("queued", "100,000 queued tasks", "shapes:queued", arguments={"count": 100_000}),
-    _row(
-        "queued-million",
-        "a million queued tasks",
-        "shapes:queued",
-        arguments={"count": 1_000_000},
-        systems=(FTRAY, RAY),
-        default=False,
-    ),
-    _shape("large-object", "an array of 2 GB, stored and read", "shapes:large_object", arguments={"count": 2_000_000_000}),
-    _row("stencil", "the shortest task at 50 % efficiency (METG)", "stencil:metg", unit="µs", arguments={"count": 1_000}),
+    _row("arguments", "10,000 objects of 80 KB as one task's arguments", "shapes:arguments", 10_000),
+    _row("returns", "3,000 results of 80 KB from one task", "shapes:returns", 3_000),
+    _row("get", "10,000 objects of 160 KB in one `get`", "shapes:gather", 10_000),
+    _row("queued", "100,000 queued tasks", "shapes:queued", 100_000),
+    _row("million", "a million queued tasks", "shapes:queued", 10**6, systems=(FTRAY, RAY), group="", default=False),
+    _row("large-object", "an array of 2 GB, stored and read", "shapes:large_object", 2 * 10**9),
+    _row("stencil", "the shortest task at 50 % efficiency (METG)", "stencil:metg", 1_000, unit="µs"),
 )

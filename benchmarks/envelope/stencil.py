@@ -2,7 +2,8 @@
 
 The graph has a column for each CPU. A task computes for a fixed time, and needs the results of its own and the
 neighbouring columns from the step before. Efficiency is the share of the CPUs' time that goes into that computation.
-Granularity is the CPUs' time for each task, overhead included. METG is the granularity at which efficiency falls to a half.
+Granularity is the CPUs' time for each task, overhead included. METG is the granularity at which efficiency falls to
+a half.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from benchmarks.protocol import Sample
 from benchmarks.rows import VALUE
 
 EFFICIENCY = 0.5
-WORK_MAX_S = 0.1
+WORK_MAX_S = 0.2
 """The search gives up here, as it must on a machine that is too busy for any length to be efficient."""
 STEPS_S = 2.0
 """Long tasks get fewer steps, so that one graph takes about this time."""
@@ -52,13 +53,12 @@ def metg(calls: Calls, count: int) -> Sample:
     empty_s = granularity_s(calls, 0, count)
     short_s, short_efficiency = empty_s, 0.0
     work_s = empty_s / 2
-    while True:
+    while work_s < WORK_MAX_S:
         long_s = granularity_s(calls, work_s, min(count, math.ceil(STEPS_S / short_s)))
         efficiency = work_s / long_s
         if efficiency >= EFFICIENCY:
             share = (EFFICIENCY - short_efficiency) / (efficiency - short_efficiency)
             return {VALUE: (short_s + share * (long_s - short_s)) * 1e6, "empty_us": empty_s * 1e6}
-        if work_s > WORK_MAX_S:
-            return {VALUE: math.inf, "empty_us": empty_s * 1e6}
         short_s, short_efficiency = long_s, efficiency
         work_s *= 2
+    raise RuntimeError(f"no task of less than {WORK_MAX_S} s was efficient: measure on an idle machine")

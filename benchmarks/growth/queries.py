@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
@@ -76,8 +77,8 @@ def list_waiting_tasks(run: Run, size: int) -> None:
 
 
 def summarize_tasks(run: Run, size: int) -> None:
-    echo = remote_echo()
-    ftray.get([echo.options(name=f"echo{size}x{i % SERIES_PER_METRIC}").remote(i) for i in range(size)])
+    echo = remote_echo(name=f"echo{size}x")
+    ftray.get([echo.remote(i) for i in range(size)])
     ask(run, f"echo{size}x", 1, state.summarize_tasks, "summary tasks", "/api/summary/tasks")
 
 
@@ -111,7 +112,8 @@ def list_groups(run: Run, size: int) -> None:
 def timeline(run: Run, size: int) -> None:
     echo = remote_echo(name=f"echo{size}x")
     ftray.get([echo.remote(i) for i in range(size)])
-    ask(run, "", 1, ftray.timeline, "timeline", "/api/task_stream")
+    with tempfile.NamedTemporaryFile() as file:
+        ask(run, "", 1, ftray.timeline, f"timeline -o {file.name}", "/api/task_stream")
 
 
 def log_file(run: Run, size: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from benchmarks.envelope import rows as envelope
 from benchmarks.everyday import rows as everyday
 from benchmarks.graphs import rows as graphs
 from benchmarks.memory import rows as memory
@@ -102,7 +103,17 @@ OPERATIONS = Section(
     ),
     whole_programs=False,
 )
-SECTIONS = (EVERYDAY, DASK, GRAPHS, SORTS, SPOT, RECOVERY, OPERATIONS)
+ENVELOPE = Section(
+    "envelope",
+    "The limits of one node, and the shortest efficient task",
+    "The first five rows are the shapes of Ray's scalability envelope, timed from the first object or task to the last "
+    "value. Ray's own test queues ten times as many tasks, and stores a larger object. The last row is Task Bench's "
+    "minimum effective task granularity (METG): the time of a step at which a stencil of dependent tasks, with a "
+    "column for each CPU, uses half of the CPUs' time. The driver shares those CPUs.",
+    [row for row in envelope.ROWS if row.default],
+    whole_programs=False,
+)
+SECTIONS = (EVERYDAY, DASK, GRAPHS, SORTS, SPOT, RECOVERY, OPERATIONS, ENVELOPE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,7 @@ def test_names_are_unique_and_targets_name_systems_of_their_row() -> None:
         labels = [system.label for system in row.systems]
         assert "ftray" in labels and len(set(labels)) == len(labels), row.path
         assert {target.against for target in row.targets} <= {"", BEST, OTHER, *labels}, row.path
+        assert {target.system for target in row.targets} <= set(labels), row.path
 
 
 def test_the_makefile_can_install_the_environment_of_each_suite() -> None:
