@@ -6,7 +6,8 @@ its creation). When the owner frees that object, the actor goes out of scope.
 
 Rules: calls in flight when the channel closes wait for the GCS to report the cause, so their error can name it. Replies
 from a dead process count: its channel is read to the end before its calls fail. At most `OUT_BYTES_MAX` of calls are
-buffered, so that a slow actor does not cost the caller its channel.
+buffered, so that a slow actor does not cost the caller its channel. A borrower's channel outlasts its last handle for
+a moment, since the next task often brings the handle again.
 """
 
 from __future__ import annotations
@@ -62,7 +63,6 @@ from ftray.owner.shell.submission.actor_errors import (
 from ftray.owner.shell.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.owner.shell.submission.cut_off_calls import CutOffCalls
 from ftray.owner.shell.submission.dependencies import DependencyResolver
-from ftray.owner.shell.submission.idle_channels import IdleChannels
 from ftray.owner.shell.submission.retirement import Retirement
 from ftray.owner.shell.submission.streams import StreamManager
 from ftray.owner.shell.submission.task_manager import TaskManager
@@ -75,6 +75,8 @@ from ftray.owner.tasks.states import TAKEN
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
+LINGER_MS = 500.0
+"""The longest time for which a channel stays open without a handle."""
 RECHECK_MS = 2_000.0
 """How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
 
@@ -120,8 +122,8 @@ class ActorSubmitter:
         """For each restarting actor, how its last incarnation died."""
         self._exits: dict[bytes, ActorRecord] = {}
         """The records of actors that have exited, while their last replies may be on their way."""
+        self._lingering: set[ActorCalls] = set()
         self._out_bytes_max = OUT_BYTES_MAX
-        self._idle = IdleChannels(runtime)
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self._constructor_errors = ConstructorErrors(objects.error_reports, self.calls)
         peers.serve(ConstructorFailed, self._constructor_errors.on_failed)
@@ -136,10 +138,11 @@ class ActorSubmitter:
 
     def watch(self, actor_id: bytes, class_name: str) -> ActorCalls:
         """An actor's call queue. First use creates it and watches the actor's record."""
+        if (former := self.calls.get(actor_id)) in self._lingering and former.unowned:
+            self._gcs.client.read_news()  # Whoever has sent the handle may have killed the actor just before.
         calls = self.calls.get(actor_id)
         if calls is None:
-            idle = self._idle.take(actor_id, self)
-            calls = idle or ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
+            calls = ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
             self.calls[actor_id] = calls
             self.handles.add(calls.handle_id)
             self._raylet.note_exit_reports()
@@ -160,16 +163,30 @@ class ActorSubmitter:
         """Handles the release of an actor's last handle in this process, or for an actor created here anywhere."""
         self.retirement.on_handle_freed(object_id[:TASK_ID_BYTES])
         calls = self.calls.get(object_id[:TASK_ID_BYTES])
-        ends_actor = object_id[:TASK_ID_BYTES] in self.creation.owned
         if calls is None:
             self.handles.discard(object_id)
-        elif self.creation.on_handle_freed(calls):
-            self.forget(calls.actor_id, may_return=not (ends_actor or self._features.logs_calls()))
-        else:
-            calls.unowned = True
+            return
+        calls.unowned = True
+        may_linger = calls.live and calls.actor_id not in self.creation.owned
+        if not self.creation.on_handle_freed(calls):
+            return
+        if not may_linger:
+            self.forget(calls.actor_id)
+        elif calls not in self._lingering:
+            self._lingering.add(calls)
+            self._runtime.reactor.call_later(LINGER_MS, partial(self._end_linger, calls))
 
-    def forget(self, actor_id: bytes, may_return: bool = False) -> None:
-        """Drops the state of an actor that is no longer needed here. `may_return`: a handle may arrive again."""
+    def _end_linger(self, calls: ActorCalls) -> None:
+        self._lingering.discard(calls)
+        if self._is_unneeded(calls) and not self._runtime.closed:
+            self.forget(calls.actor_id)
+            self._runtime.flush()
+
+    def _is_unneeded(self, calls: ActorCalls) -> bool:
+        return calls.unowned and self.calls.get(calls.actor_id) is calls and not self.creation.follows(calls.actor_id)
+
+    def forget(self, actor_id: bytes) -> None:
+        """Drops the state of an actor that is no longer needed here."""
         calls = self.calls.pop(actor_id, None)
         if not self.retirement.has(actor_id):
             self.handles.discard(actor_id + INDEX0)
@@ -181,9 +198,6 @@ class ActorSubmitter:
             self._gcs.unwatch_actor(actor_id)
             if calls.link is not None:
                 self._features.before_channel_closed(calls)
-                if may_return and calls.state == ALIVE and calls.link.handshake is None and not calls.unfinished:
-                    self._idle.keep(calls)
-                    return
                 link, calls.link = calls.link, None
                 link.tag = None
                 link.close("no handle is left")
@@ -539,9 +553,6 @@ class ActorSubmitter:
             self._tasks.history.forget_actor(actor_id)
             calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
             self._connect(calls)
-        elif link is not None and calls.state == ALIVE and not calls.live:  # The channel has been idle.
-            calls.live = True
-            self.pump(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
 
@@ -561,7 +572,7 @@ class ActorSubmitter:
             self.creation.release_arguments(actor_id)
         if record.state == ActorState.ALIVE:
             self.creation.starting.discard(actor_id)
-        if calls.unowned and not self.creation.follows(actor_id):
+        if self._is_unneeded(calls):
             self.forget(actor_id)
 
     def _may_get_replies(self, calls: ActorCalls, record: ActorRecord) -> bool:
@@ -635,6 +646,8 @@ class ActorSubmitter:
             self._apply_exit(calls.actor_id)
             if calls.state != ALIVE:
                 self._fail_unanswered(calls)
+            elif calls in self._lingering and self._is_unneeded(calls):
+                self.forget(calls.actor_id)
             else:
                 self._liveness.lost(
                     calls.worker_id, calls.endpoint, reason, calls.node_id, again=partial(self._reconnect, calls, link)
