@@ -272,11 +272,6 @@ class GcsClient:
         link = self._links.link
         return str(link.peer) if link is not None else ""
 
-    def read_news(self) -> None:
-        """Handles the changes that have arrived, without waiting for the reactor's turn."""
-        if (link := self._links.link) is not None:
-            link.reactor.read_rest(link, reads_max=1)
-
     @property
     def knows_of_leader(self) -> bool:
         """Whether the linked head leads, or has named one that does."""

@@ -663,10 +663,9 @@ class Reactor:
             return
         self.received(link, data)
 
-    def read_rest(self, link: Link, reads_max: int = REST_READS_MAX) -> None:
-        """Handles the messages that have arrived, such as a dead peer's last ones. Under the lock. It is bounded,
-        because another process may be sending."""
-        for _ in range(reads_max):
+    def read_rest(self, link: Link) -> None:
+        """Handles a dead peer's remaining messages, under the lock. Bounded: another process may be sending."""
+        for _ in range(REST_READS_MAX):
             if link.closed or link.sock is None:
                 return
             self._receive(link)

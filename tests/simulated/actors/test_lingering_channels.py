@@ -9,6 +9,7 @@ from support.processes import wait_until
 from support.simulation import simulated
 
 import ftray
+from ftray.exceptions import ActorDiedError
 from ftray.features.core import get_core
 from ftray.owner.shell.submission.actor_submitter import LINGER_MS
 
@@ -71,3 +72,15 @@ def test_a_task_after_a_kill_calls_the_next_incarnation_although_its_worker_has_
     ftray.get(stop_reading_news.remote())
     ftray.kill(counter, no_restart=False)
     assert ftray.get(add_to.remote(counter)) == 1
+
+
+@simulated(nodes=0, seeds=range(8))
+def test_a_killed_process_answers_no_later_task_whose_worker_has_not_heard_of_the_kill(cluster):
+    cluster.add_node(1, resources={"only": 1})
+    counter = Counter.remote()
+    assert ftray.get(add_to.remote(counter)) == 1
+    ftray.kill(counter, no_restart=False)
+    assert ftray.get(add_to.remote(counter)) == 1
+    ftray.kill(counter)
+    with pytest.raises(ActorDiedError):
+        ftray.get(add_to.remote(counter))

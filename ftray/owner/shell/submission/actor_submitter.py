@@ -138,10 +138,13 @@ class ActorSubmitter:
 
     def watch(self, actor_id: bytes, class_name: str) -> ActorCalls:
         """An actor's call queue. First use creates it and watches the actor's record."""
-        if (former := self.calls.get(actor_id)) in self._lingering and former.unowned:
-            self._gcs.client.read_news()  # Whoever has sent the handle may have killed the actor just before.
         calls = self.calls.get(actor_id)
-        if calls is None:
+        if calls is not None and calls.unowned and calls in self._lingering:
+            # Whoever has sent the handle may have killed the actor just before, so the calls wait for a new record.
+            calls.live = False
+            self._gcs.unwatch_actor(actor_id)
+            self._gcs.watch_actor(actor_id, self._on_record)
+        elif calls is None:
             calls = ActorCalls(self._tasks.table, actor_id, class_name, actor_id + INDEX0)
             self.calls[actor_id] = calls
             self.handles.add(calls.handle_id)
@@ -167,7 +170,7 @@ class ActorSubmitter:
             self.handles.discard(object_id)
             return
         calls.unowned = True
-        may_linger = calls.live and calls.actor_id not in self.creation.owned
+        may_linger = calls.state == ALIVE and calls.link is not None and calls.actor_id not in self.creation.owned
         if not self.creation.on_handle_freed(calls):
             return
         if not may_linger:
@@ -553,6 +556,9 @@ class ActorSubmitter:
             self._tasks.history.forget_actor(actor_id)
             calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
             self._connect(calls)
+        elif link is not None and calls.state == ALIVE and not calls.live:  # The channel has lingered.
+            calls.live = True
+            self.pump(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
 
