@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable
-from functools import reduce
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +45,14 @@ def checkpointed_tasks(run: Run, size: int) -> None:
 
 def checkpointed_chain(run: Run, size: int) -> None:
     step: Any = ftray.remote(checkpoint=True)(lambda value: value + 1)
-    _first_and_resumed(run, lambda: ftray.get(reduce(lambda ref, _: step.remote(ref), range(size), 0)), size)
+
+    def program() -> Any:
+        ref = step.remote(0)
+        for _ in range(size - 1):
+            ref = step.remote(ref)
+        return ftray.get(ref)
+
+    _first_and_resumed(run, program, size)
 
 
 def checkpointed_methods(run: Run, size: int) -> None:

@@ -109,7 +109,8 @@ def completed(run: Run, size: int) -> None:
 def shuffle(run: Run, size: int) -> None:
     """`size` is the number of pieces."""
     side = max(2, math.isqrt(size))
-    cut: Any = ftray.remote(num_returns=side)(lambda: [np.ones(PIECE_BYTES // 8) for _ in range(side)])
+    remote: Any = ftray.remote(num_returns=side)
+    cut = remote(lambda: [np.ones(PIECE_BYTES // 8) for _ in range(side)])
     merge: Any = ftray.remote(lambda *pieces: np.concatenate(pieces).sum())
     with run.measured():
         pieces = [cut.remote() for _ in range(side)]
@@ -121,8 +122,13 @@ def shuffle(run: Run, size: int) -> None:
 
 def updates(run: Run, size: int, window: bool = False) -> None:
     """`w = update(w, load())`, where the update is the slower step."""
+
+    def add_slowly(total: int, block: np.ndarray) -> int:
+        time.sleep(SLOW_S)
+        return total + int(block[0])
+
     load = remote_load(BLOCK_BYTES)
-    update: Any = ftray.remote(lambda total, block: (time.sleep(SLOW_S), total + block[0])[1])
+    update: Any = ftray.remote(add_slowly)
     with run.measured():
         totals = [ftray.put(0)]
         for i in range(size):

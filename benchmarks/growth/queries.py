@@ -77,9 +77,9 @@ def list_waiting_tasks(run: Run, size: int) -> None:
 
 
 def summarize_tasks(run: Run, size: int) -> None:
-    echo = remote_echo(name=f"echo{size}x")
+    echo = remote_echo()
     ftray.get([echo.remote(i) for i in range(size)])
-    ask(run, f"echo{size}x", 1, state.summarize_tasks, "summary tasks", "/api/summary/tasks")
+    ask(run, "lambda", 1, state.summarize_tasks, "summary tasks", "/api/summary/tasks")
 
 
 def list_objects(run: Run, size: int) -> None:

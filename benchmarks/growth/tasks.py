@@ -54,7 +54,12 @@ def in_turn(run: Run, size: int) -> None:
 
 def own_amounts(run: Run, size: int, equal: bool = False) -> None:
     """The tasks take a millisecond, so that most of them wait."""
-    nap: Any = ftray.remote(lambda number: (time.sleep(0.001), number)[1])
+
+    @ftray.remote
+    def nap(number: int) -> int:
+        time.sleep(0.001)
+        return number
+
     amounts = [10 << 20] * size if equal else random.Random(size).sample(range(1 << 20, 20 << 20), size)
     with run.measured():
         values = ftray.get([nap.options(memory=amount).remote(i) for i, amount in enumerate(amounts)])
@@ -116,7 +121,8 @@ def fan(run: Run, size: int) -> None:
 
 
 def returns(run: Run, size: int) -> None:
-    count: Any = ftray.remote(num_returns=size)(lambda: list(range(size)))
+    remote: Any = ftray.remote(num_returns=size)
+    count = remote(lambda: list(range(size)))
     with run.measured():
         values = ftray.get(count.remote())
     check("values", values, list(range(size)))
@@ -203,7 +209,7 @@ def awaited(run: Run, size: int) -> None:
     echo = remote_echo()
 
     async def gather() -> list[int]:
-        return await asyncio.gather(*[echo.remote(i) for i in range(size)])
+        return list(await asyncio.gather(*[echo.remote(i) for i in range(size)]))
 
     with run.measured():
         values = asyncio.run(gather())

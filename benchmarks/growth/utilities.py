@@ -16,7 +16,7 @@ from ftray.util import ActorPool, FtrayExecutor, map_unordered
 from ftray.util.multiprocessing import Pool
 from ftray.util.queue import Queue
 
-ON_CLUSTER = {"num_cpus": 1}
+ON_CLUSTER: dict[str, Any] = {"num_cpus": 1}
 """With an option, a pool runs in the session through every interface. The suite `everyday` has the other kind."""
 
 
@@ -35,7 +35,7 @@ def actor_pool(run: Run, size: int, method: str) -> None:
 
 def queue(run: Run, size: int, durable: bool = False) -> None:
     """The queue is filled item by item. Then half of the items leave through `get`, and half through `take`."""
-    items: Queue[int] = Queue(durable=durable)
+    items = Queue(durable=durable)
     items.qsize()
     with run.measured():
         for i in range(size):
@@ -49,14 +49,14 @@ def queue(run: Run, size: int, durable: bool = False) -> None:
 
 
 def queue_waiters(run: Run, size: int) -> None:
-    items: Queue[int] = Queue()
+    items = Queue()
     items.qsize()
 
     async def exchange() -> list[int]:
         readers = [asyncio.create_task(items.get_async()) for _ in range(size)]
         for i in range(size):
             await items.put_async(i)
-        return await asyncio.gather(*readers)
+        return list(await asyncio.gather(*readers))
 
     with run.measured():
         values = asyncio.run(exchange())
