@@ -11,8 +11,10 @@ from fnmatch import fnmatchcase
 
 from benchmarks.client import rows as client
 from benchmarks.compaction import rows as compaction
+from benchmarks.envelope import rows as envelope
 from benchmarks.everyday import rows as everyday
 from benchmarks.graphs import rows as graphs
+from benchmarks.growth import rows as growth
 from benchmarks.libraries import rows as libraries
 from benchmarks.memory import rows as memory
 from benchmarks.micro import rows as micro
@@ -28,6 +30,8 @@ CATALOG: dict[str, Sequence[Row]] = {
     "everyday": everyday.ROWS,
     "memory": memory.ROWS,
     "graphs": graphs.ROWS,
+    "growth": growth.ROWS,
+    "envelope": envelope.ROWS,
     "spot": spot.ROWS,
     "libraries": libraries.ROWS,
     "preload": preload.ROWS,
