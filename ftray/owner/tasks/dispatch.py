@@ -5,7 +5,8 @@ functions share leases). A class's leases take tasks round-robin, as many as are
 many short ones or one long one. `effects.py` has the effects.
 
 Rules:
-- An unmeasured function is assumed to be long: pipelining must not cost parallelism.
+- Pipelining must not cost parallelism. So an unmeasured function is assumed to be long, and a class whose tasks wait
+  behind each other at a tick asks for another lease.
 - A lease whose head task has not finished between two ticks is *stuck*. The tasks behind it are recalled, and the lease
   takes nothing until the head is done. This needs only ticks, no clock.
 - After a worker's death its running task spends a retry. If its node cannot say which that was, the oldest unfinished
@@ -60,6 +61,8 @@ from ftray.owner.tasks.table import TaskTable
 
 OVERHEAD_US = 10.0
 """The overhead of a task beyond its own run time."""
+SPREAD_US = 200.0
+"""Tasks that take longer end sooner on two leases than behind each other."""
 REFILL, REFILL_FROM = 16, 64
 """A lease with at least `REFILL_FROM` tasks in flight takes more only after every `REFILL` replies, which shares the
 cost of a push among them."""
@@ -1102,10 +1105,19 @@ class TaskDispatcher:
         if stuck and len(lease.inflight) > 1 and not lease.blocked:
             self._block(lease)
             self.effects.append(Recall(lease, tuple(lease.inflight)[1:]))
+        elif len(lease.inflight) > 1 and lease.load_us >= SPREAD_US * len(lease.inflight):
+            self._spread(lease.cls)
         if stuck and lease.amounts is not None:
             self._shrink(lease)
         lease.slow_ticks = lease.slow_ticks + 1 if stuck else 0
         lease.seen_count = lease.done_count
+
+    def _spread(self, cls: ClassQueue) -> None:
+        """Asks for one more lease, although nothing is queued: a few short tasks at a time all fit one pipeline."""
+        is_met = cls.want == len(cls.leases) < cls.want_max
+        if is_met and all(lease.inflight and not lease.is_awaited for lease in cls.leases.values()):
+            cls.want += 1
+            self.report_demand(cls)
 
     def stragglers(self) -> Iterator[tuple[Lease, TaskRecord]]:
         """The speculative tasks that take much longer than usual, as of the last tick."""

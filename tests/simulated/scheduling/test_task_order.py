@@ -10,6 +10,7 @@ from support.processes import wait_for_file, wait_until
 from support.simulation import simulated
 
 import ftray
+from ftray.base import system
 from ftray.exceptions import TaskCancelledError
 from ftray.features.core import get_core
 from ftray.owner.tasks.states import THROTTLED
@@ -468,3 +469,12 @@ def test_a_shuffle_of_two_stages_that_exceeds_the_store_does_not_run_one_task_at
     assert get(refs) == [0] * side * side
     overlapping = sum(later - earlier < step_s for earlier, later in pairwise(sorted(get(starts))))
     assert overlapping >= len(starts) // 4
+
+
+@simulated(nodes=0, driver_cpus=4)
+def test_rounds_of_a_few_short_tasks_spread_over_the_cpus(cluster):
+    step = ftray.remote(lambda: time.sleep(0.001) or system.getpid())
+    ftray.get(step.remote())  # Its lease lingers, and has room for a whole round.
+    for _ in range(100):
+        pids = ftray.get([step.remote() for _ in range(3)])
+    assert len(set(pids)) == 3
