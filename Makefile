@@ -37,6 +37,7 @@ FUZZ := .venv-fuzz
 DOCS := .venv-docs
 MERMAID := .ci/manual/node_modules
 AZURITE := .ci/azurite/node_modules
+BIOME := .ci/biome/node_modules
 COMPARISONS := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
@@ -114,8 +115,10 @@ docs: $(DOCS)/.installed-docs $(MERMAID)/.package-lock.json ## the manual as a s
 reference: $(DEV) ## write the manual's pages of the Python API, commands, settings and errors from the code
 	PYTHONPATH=.ci $(VENV)/bin/python -m manual.reference
 
-lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
+lint: $(DEV) $(BIOME)/.package-lock.json ## ruff, Biome for the dashboard's scripts, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
+	@if command -v npm >/dev/null; then $(BIOME)/.bin/biome lint --error-on-warnings; \
+	else echo "npm is not on PATH, so the dashboard's scripts are not linted"; fi
 	$(VENV)/bin/mypy
 	$(VENV)/bin/python -m pytest -q tests/unit/project/test_layers.py
 
@@ -192,7 +195,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(AZURITE) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(TEST_ONLY_VENVS) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(AZURITE) $(BIOME) $(COMPARISONS) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos benchmarks tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
