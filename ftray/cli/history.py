@@ -46,12 +46,14 @@ def _show(answer: dict[str, Any]) -> None:
         for job in reversed(answer["jobs"]):
             start_s = job["start_s"]
             end_s = job["end_s"]
-            outcome = f"failed: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
+            verb = "restarted" if job["restarted"] else "failed"
+            outcome = f"{verb}: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
+            name = f"{job['job_id']} {visible(job['submission_id'] or '', 40)}".strip()
             took = duration(end_s - start_s) if start_s and end_s else ""
             cost = [duration(job["cost"][x]) if job["cost"] else "" for x in ("useful_s", "repeated_s", "waiting_s")]
             started = date_time(start_s) if start_s else ""
-            cells = job["job_id"], started, took, *cost, visible(job["entrypoint"], 40), outcome
-            rows.add(*cells, style="red" if job["failed"] else "")
+            cells = name, started, took, *cost, visible(job["entrypoint"], 40), outcome
+            rows.add(*cells, style="yellow" if job["restarted"] else "red" if job["failed"] else "")
         click.echo()
         console().print(rows)
         _show_rest(answer["total_jobs"] - len(answer["jobs"]), "jobs")
@@ -110,8 +112,10 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
     """
     from ftray.base.wire.filters import LIMIT_MAX
     from ftray.gcs.history.incidents import outcomes_of_jobs
+    from ftray.operations.admin.driver_deaths import next_start
     from ftray.operations.admin.history import incidents, read_history, with_costs
     from ftray.operations.admin.job_outcomes import with_status
+    from ftray.operations.admin.names import submitted_jobs
     from ftray.operations.admin.state import ClusterState
 
     with connect() as connection:
@@ -121,5 +125,10 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
         jobs = [{"job_id": job_id, **each} for job_id, each in reversed(outcomes_of_jobs(events).items())]
         listed = {row["job_id"]: row for row in ClusterState(connection).list("jobs", (), LIMIT_MAX)["rows"]}
         shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
+        submitted = submitted_jobs(connection)
+    for job in shown:
+        records = submitted.get(job["job_id"])
+        job["submission_id"] = records and records.submission.submission_id
+        job["restarted"] = bool(records and next_start(records, job["job_id"]))
     found = incidents(events)
     return {"incidents": found[:limit], "total": len(found), "jobs": shown, "total_jobs": len(jobs)}

@@ -14,16 +14,16 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.base.wire.text import plain, visible
+from ftray.base.wire.text import last_drawn, plain, visible
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, yes_option
 from ftray.cli.job_access import confirmed, details_of, last_known, open_jobs, without_leader_wait
-from ftray.cli.listing import show_rows
+from ftray.cli.listing import show_rows, submitter_of
 from ftray.cli.options import (
     Amount,
     ByteSize,
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 STOP_WAIT_S = 120.0
+BAR_CHARS_MAX = 10_000
 ENV_FILE_BYTES_MAX = 1 << 20
 Answer = dict[str, Any]
 
@@ -117,6 +118,8 @@ def _show_status(job: Answer) -> None:
     )
     if job["message"] and job["status"] in ("PENDING", "RUNNING", "FAILED"):
         click.echo(plain(job["message"]))
+    if submitter := submitter_of(job):
+        click.echo(f"Submitted by {submitter}")
     if job["cost"]:
         from ftray.gcs.history.costs import describe_cost
 
@@ -139,17 +142,29 @@ def _show_fetched(answer: Answer) -> None:
         click.echo("No node has a file that the job has written into its working directory.")
 
 
+def whole_lines(texts: Iterable[str]) -> Iterator[str]:
+    """For a pipe or a file, in which a line cannot be redrawn: a progress bar is held back until its line has ended."""
+    rest = ""
+    for text in texts:
+        ended, newline, rest = (rest + text).rpartition("\n")
+        yield last_drawn(ended + newline)
+        rest = last_drawn(rest) + "\r" * rest.endswith("\r")
+        if len(rest) > BAR_CHARS_MAX:
+            yield last_drawn(rest)
+            rest = ""
+    yield last_drawn(rest)
+
+
 def _output(texts: Iterable[str]) -> str:
     """Prints the output as it arrives; with `--json`, returns it instead."""
     if click.get_current_context().params["as_json"]:
         return "".join(texts)
     last = "\n"
-    for last in texts:
-        # Progress bars redraw their line with a carriage return.
-        text = ("\r" if sys.stdout.isatty() else "\n").join(map(plain, last.replace("\r\n", "\n").split("\r")))
+    for last in filter(None, texts if sys.stdout.isatty() else whole_lines(texts)):
+        text = "\r".join(map(plain, last.split("\r")))  # Progress bars redraw their line with a carriage return.
         sys.stdout.write(text.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
         sys.stdout.flush()
-    if last and not last.endswith("\n"):
+    if not last.endswith("\n"):
         click.echo()
     return ""
 

@@ -212,7 +212,9 @@ _COLUMNS: dict[str, tuple[str, ...]] = {
     "actors": (
         "actor_id", "class_name", "name", "namespace", "state", "pid", "restarts", "job_id", "node_id", "reason",
     ),
-    "jobs": ("job_id", "submission_id", "status", "start_time", "took", "pid", "namespace", "entrypoint", "reason"),
+    "jobs": (
+        "job_id", "submission_id", "status", "by", "start_time", "took", "pid", "namespace", "entrypoint", "reason",
+    ),
     "workers": ("worker_id", "node_id", "pid", "state", "job_id", "blocked", "running"),
     "placement-groups": ("group_id", "name", "state", "strategy", "bundles", "nodes", "job_id", "reason"),
     "nodes": ("node_id", "state", "hostname", "pid", "endpoint", "resources", "reason"),
@@ -274,10 +276,16 @@ def _shown_task(row: dict[str, Any]) -> dict[str, Any]:
     return shown if row["start_time_ms"] else shown | {"duration_us": None}
 
 
+def submitter_of(job: dict[str, Any]) -> str:
+    """`user@host`, or as much of it as the job's client has stated."""
+    return visible("@".join(filter(None, (job["submitter_user"], job["submitter_host"]))))
+
+
 def _shown_job(row: dict[str, Any]) -> dict[str, Any]:
     start_ms = row["start_time"]
     end_ms = row["end_time"]
     return row | {
+        "by": submitter_of(row),
         "took": f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else "",
         "pid": row["pid"] or None,
         "entrypoint": visible(row["entrypoint"], ENTRYPOINT_CHARS_MAX),

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.base.wire.text import last_drawn, plain
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, finish
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
@@ -144,7 +145,7 @@ class _Reader:
             if len(self._rest) > LINE_BYTES_MAX or (self._rest and not more and (self.copied_s or not whole_only)):
                 whole = [*whole, self._rest]
                 self._rest = b""
-            yield from (line.removesuffix(b"\r").decode("utf-8", "replace") for line in whole)
+            yield from (last_drawn(line.decode("utf-8", "replace")) for line in whole)
 
 
 def _answer(
@@ -262,8 +263,6 @@ def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[di
 
 def _echo(text: str, **style: Any) -> None:
     """A terminal gets no colours from a log, and its other control codes as text."""
-    from ftray.base.wire.text import plain
-
     text = plain(_COLOUR.sub("", text)) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
     click.secho(text, **style) if style else click.echo(text)
 

@@ -100,7 +100,7 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     if len(nodes) > 1:
         roles = {each["endpoint"]: each["role"] for each in heads_report["heads"]}
         yield _nodes(nodes, answers, roles)
-    yield from _node_warnings(nodes, answers, status["unanswered"])
+    yield from _node_warnings(answers, status["unanswered"])
     yield _resources(status["cluster"]["resources"], status["cluster"]["store"])
     if gcs:
         yield _counts(gcs)
@@ -123,29 +123,28 @@ def _heading(status: dict[str, Any]) -> Iterator[RenderableType]:
     yield Text.assemble((f"{kind} {node['node_id'][:12]}", "bold"), f", process {node['pid']}{where}")
     if certificates := [found for each in status["nodes"] if (found := each["node"].get("certificate"))]:
         first = min(certificates, key=lambda each: each["end_s"])
-        valid = f"the TLS certificates are valid until {time.strftime('%Y-%m-%d', time.gmtime(first['end_s']))}"
-        yield Text(visible(first["warning"]), "red") if first["warning"] else valid
+        if not first["warning"]:
+            yield f"the TLS certificates are valid until {time.strftime('%Y-%m-%d', time.gmtime(first['end_s']))}"
     if not node.get("gcs_connected", True):
         yield Text("the GCS is not connected: tasks continue, new actors and jobs wait", "red")
-    for deadlock in status.get("deadlocks", ())[:WAITS_SHOWN]:
-        yield Text(_indented(deadlock["reason"]), "red")
+    problems = status.get("problems", ())
+    for problem in problems[:WAITS_SHOWN]:
+        lead = f"{problem['title'].lower()}: " if problem["incident_id"] else ""
+        yield Text(lead + _indented(problem["reason"]), "red" if problem["severity"] == "error" else "yellow")
+    if len(problems) > WAITS_SHOWN:
+        yield f"and {len(problems) - WAITS_SHOWN} more problems (ftray status --json)"
     gcs = status.get("gcs")
     if gcs and gcs.get("note"):
         yield Text(f"cluster {gcs['note']}", "yellow")
 
 
-def _node_warnings(
-    nodes: list[dict[str, Any]], answers: list[dict[str, Any]], unanswered: list[dict[str, str]]
-) -> Iterator[RenderableType]:
+def _node_warnings(answers: list[dict[str, Any]], unanswered: list[dict[str, str]]) -> Iterator[RenderableType]:
     from rich.text import Text
 
     from ftray.operations.admin.nodes import describe_unanswered
 
     for row in unanswered:
         yield Text(visible(describe_unanswered(row)), "yellow")
-    for each in nodes:
-        if each.get("avoided") and each["state"] == "ALIVE":
-            yield Text(f"node {each['node_id'][:12]} is {visible(each['reason'])}", "yellow")
     for each in answers:
         for line in each.get("exposed", ()):
             yield Text(f"node {each['node']['node_id'][:12]}: {visible(line)}", "yellow")

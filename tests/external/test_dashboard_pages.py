@@ -175,10 +175,29 @@ def test_a_lost_attempt_leads_to_the_log_and_the_charts_of_its_dead_node(browser
 
 def test_a_log_links_to_its_actor_and_an_escape_may_span_two_reads(page, scene):
     visit(page, f"logs/{scene.ids['logs']}")
-    page.get_by_role("link", name="ParameterServer").click()
-    expect(page.locator(".heading")).to_contain_text("Actor named weights")
-    paint = "async (pieces) => pieces.map((await import('/static/ansi.js')).painter()).map((each) => each.text)"
-    assert page.evaluate(paint, ["a\x1b[3", "8;5;1mb\x1b", "[2Kc\x1b(B\x1b\n"]) == ["a", "b", "c\n"]
+    page.get_by_role("link", name="weights").click()
+    expect(page.locator(".heading")).to_contain_text("weightsActor of the class ParameterServer")
+    assert painted(page, "a\x1b[3", "8;5;1mb\x1b", "[2Kc\x1b(B\x1b\n") == ["a", "ab", "abc\n"]
+
+
+def painted(page, *pieces):
+    """What a log shows after each of its pieces."""
+    return page.evaluate(
+        """async (pieces) => {
+          const paint = (await import("/static/ansi.js")).painter();
+          let before = "";
+          return pieces.map(paint).map(({ ended, open }) => (before += ended.text) + open.text);
+        }""",
+        pieces,
+    )
+
+
+def test_bars_redraw_their_own_lines_and_no_others(page):
+    assert painted(page, "a\r", "\n\r1%", "\r2%\r", "3%\r\n") == ["a", "a\n1%", "a\n2%", "a\n3%\n"]
+    nested = "\rout 0", "\n", "\rin 0\x1b[A", "\n\rin 1\x1b[A\rout 1", "\n\nend\n"
+    assert painted(page, *nested)[2:] == ["out 0\nin 0", "out 1\nin 1", "out 1\nin 1\nend\n"]
+    assert painted(page, "error\n\x1b[9A\rbar") == ["error\nbar"]
+    assert painted(page, "x" * 20_000, "y\n") == ["x" * 20_000, "x" * 20_000 + "y\n"]
 
 
 def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
@@ -263,6 +282,24 @@ def test_tables_filter_and_sort_and_refreshing_keeps_focus_and_scroll_position(p
     tasks.get_by_role("searchbox").fill("")
     tasks.get_by_label("State").select_option("FAILED")
     expect(tasks.locator("tbody .badge:not(.bad)")).to_have_count(0)
+
+
+@pytest.mark.parametrize("look", ["light", "phone"])
+def test_back_returns_to_the_place_in_a_list(browser, scene, look):
+    with opened(browser, scene.url, scene.cluster.token, look) as page:
+        visit(page, "tasks?state=FINISHED")
+        tasks = page.get_by_role("region", name="Tasks")
+        tasks.get_by_role("button", name="Duration").click()
+        tasks.get_by_role("button", name="Show more").click()
+        link = tasks.locator("tbody tr").nth(70).get_by_role("link").first
+        link.scroll_into_view_if_needed()
+        top, address = page.evaluate("scrollY"), link.get_attribute("href")
+        link.click()
+        expect(page.get_by_role("region", name="Details")).to_be_visible()
+        assert top > 1000 and page.evaluate("scrollY") == 0
+        page.go_back()
+        expect(tasks.locator(f"a[href='{address}']").first).to_be_focused()
+        assert page.evaluate("scrollY") == top
 
 
 def test_a_hidden_tab_asks_for_nothing(page):

@@ -60,7 +60,7 @@ def chromium():
 @contextmanager
 def opened(browser, url, token, look="light"):
     """A page that has followed a login link. It must throw nothing, and ask only its dashboard, without the token."""
-    with browser.new_context(**LOOKS[look]) as context:
+    with browser.new_context(**LOOKS[look], ignore_https_errors=url.startswith("https:")) as context:
         page = context.new_page()
         problems = []
         page.on("pageerror", lambda error: problems.append(error.stack))

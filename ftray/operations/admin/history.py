@@ -16,6 +16,8 @@ from ftray.gcs.history.incidents import event_row, incidents, outcomes_of_jobs, 
 from ftray.gcs.history.storage import COSTS, EVENT_STREAMS, JOBS, TASKS, Batch, decode_batch
 from ftray.gcs.state.namespaces import HISTORY
 from ftray.operations.admin.connection import ClusterConnection
+from ftray.operations.admin.driver_deaths import with_restarts
+from ftray.operations.admin.names import submitted_jobs
 
 __all__ = ["failed_tasks", "incidents", "job_outcomes", "read_history", "with_costs"]
 
@@ -23,6 +25,8 @@ __all__ = ["failed_tasks", "incidents", "job_outcomes", "read_history", "with_co
 def read_history(connection: ClusterConnection, limit: int | None = None) -> list[dict[str, Any]]:
     """The events, oldest first. `limit` keeps the newest."""
     events = _events(connection, EVENT_STREAMS)
+    if any(each["kind"] == "driver_died" for each in events):
+        events = with_restarts(events, submitted_jobs(connection))
     return events if limit is None else events[max(0, len(events) - limit) :]
 
 

@@ -16,7 +16,7 @@ from ftray.base.wire.paths import parts_inside, received
 from ftray.gcs.state.namespaces import JOB_FILES
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.operations.admin.connection import ClusterConnection
-from ftray.operations.admin.jobs import JobTable
+from ftray.operations.admin.jobs import JobTable, NoFolderError
 from ftray.operations.admin.nodes import ClusterView, live_nodes
 
 NODE_TIMEOUT_S = 10.0
@@ -32,7 +32,22 @@ class JobFiles:
         self._connection = connection
         self._table = JobTable(connection)
 
-    def listing(self, job_id: str, paths: Sequence[str]) -> dict[str, Any]:
+    def to_fetch(self, job_id: str, paths: Sequence[str]) -> dict[str, Any]:
+        """The whole listing. Without `paths`, the files must be within the limit of a fetch."""
+        answer = self._listing(job_id, paths)
+        if not paths:
+            _check_size(answer["files"], self._connection.config().job_files_bytes_max)
+        return answer
+
+    def first(self, job_id: str, paths: Sequence[str], limit: int) -> dict[str, Any]:
+        """The start of the listing, and the `total` of its files. A job without a folder has none."""
+        try:
+            answer = self._listing(job_id, paths)
+        except NoFolderError:
+            answer = {"files": [], "problems": []}
+        return answer | {"files": answer["files"][:limit], "total": len(answer["files"])}
+
+    def _listing(self, job_id: str, paths: Sequence[str]) -> dict[str, Any]:
         """The `files` at or below these paths, those of the entrypoint's node first, and sentences on `problems`."""
         paths = ["/".join(parts_inside(path)) for path in paths]
         owners, attempts = self._table.owners_of_files(job_id)
@@ -72,8 +87,6 @@ class JobFiles:
                 continue
             place = {"node_id": node_id, "origin": origin, "copy": f"{owner}.{origin}.{copy}"}
             files.append({"path": path, "size_bytes": size_bytes, **place})
-        if not paths:
-            _check_size(files, self._connection.config().job_files_bytes_max)
         return {"files": files, "problems": problems}
 
     def _origins(self, owners: Sequence[str]) -> dict[tuple[str, str], str]:

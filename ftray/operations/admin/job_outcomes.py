@@ -60,6 +60,8 @@ def driver_row(record: JobRecord, node: NodeRecord | None, recorded: Row) -> Row
         "runtime_env": {},
         "restarts": 0,
         "max_restarts": 0,
+        "submitter_user": None,
+        "submitter_host": None,
         "job_ids": [row["job_id"]],
     }
 
@@ -70,13 +72,12 @@ def job_rows(
     history: Mapping[str, Row],
     submissions: Sequence[Row],
 ) -> list[Row]:
-    """A row per driver, and per submission that has none. A submission shares the row of its latest driver."""
-    submitted = {job_id: each["submission_id"] for each in submissions for job_id in each["job_ids"]}
+    """A row per submission, with the fields of its latest driver, and per driver that was not submitted."""
+    earlier = {job_id for each in submissions for job_id in each["job_ids"][:-1]}
     rows: dict[str, Row] = {}
     for record in records:
-        job_id = record.job_id.hex()
-        rows[job_id] = driver_row(record, nodes.get(record.node_id), history.get(job_id, {}))
-        rows[job_id]["submission_id"] = submitted.get(job_id)
+        if (job_id := record.job_id.hex()) not in earlier:
+            rows[job_id] = driver_row(record, nodes.get(record.node_id), history.get(job_id, {}))
     for each in submissions:
         state = each["status"] if each["status"] in (PENDING, RUNNING) else "FINISHED"
         reason = each["message"] or "" if each["status"] == FAILED else ""

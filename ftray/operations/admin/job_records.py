@@ -56,6 +56,14 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """-1: unlimited."""
     as_ray: bool = False
     """`import ray` gives ftray in the entrypoint and its workers."""
+    submitter_user: str | None = None
+    submitter_host: str | None = None
+    """Who submits the job, and from where, as the client states it."""
+
+    def repeats(self, other: JobRequest) -> bool:
+        """Whether both ask for the same job, whoever sends them."""
+        sender = {"submitter_user": other.submitter_user, "submitter_host": other.submitter_host}
+        return msgspec.structs.replace(self, **sender) == other
 
 
 class Submission(msgspec.Struct, frozen=True):
@@ -257,6 +265,8 @@ def details_of(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
         "driver_exit_code": outcome and outcome.exit_code,
         "restarts": max(0, len(job.attempts) - 1),
         "max_restarts": request.max_restarts,
+        "submitter_user": request.submitter_user,
+        "submitter_host": request.submitter_host,
         "job_ids": [each.job_id.hex() for each in job.drivers],
     }
 

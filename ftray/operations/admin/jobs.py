@@ -37,6 +37,10 @@ class JobNotFoundError(FtrayError, LookupError):
     """No job has this id."""
 
 
+class NoFolderError(ValueError):
+    """The job has no folder in which the nodes keep its files."""
+
+
 def not_found(job_id: str) -> JobNotFoundError:
     return JobNotFoundError(f"job {visible(job_id, 300)} does not exist: it was never submitted, or has been deleted")
 
@@ -93,7 +97,7 @@ class JobTable:
                 raise not_found(job_id)
             return [driver.job_id.hex()], ()
         if not (job.drivers or (job.submission.request.runtime_env or {}).get("working_dir")):
-            raise ValueError(f"job {visible(job_id)} has no folder of its own: submit it with a working_dir")
+            raise NoFolderError(f"job {visible(job_id)} has no folder of its own: submit it with a working_dir")
         return _owners_of_files(job), job.attempts
 
     def stored(self, submission_id: str) -> Job | None:

@@ -27,7 +27,8 @@ KINDS = {
         "name",
     ),
     "jobs": _kind(
-        "job_id submission_id type status state entrypoint namespace node_id pid error_type driver_exit_code",
+        "job_id submission_id type status state entrypoint namespace node_id pid error_type driver_exit_code "
+        "submitter_user submitter_host",
         "submission_id",
     ),
     "nodes": _kind("node_id state hostname node_name node_ip endpoint pid is_head_node suspect avoided"),

@@ -36,10 +36,10 @@ from ftray.base.wire.task_reports import (
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import NodeRecord, Table
-from ftray.operations.admin import memory_report, rows, task_rows, waits
+from ftray.operations.admin import health, memory_report, rows, task_rows, waits
 from ftray.operations.admin.autoscaling import read_status
 from ftray.operations.admin.connection import TIMEOUT_S, ClusterConnection
-from ftray.operations.admin.history import failed_tasks, job_outcomes, read_history, with_costs
+from ftray.operations.admin.history import failed_tasks, incidents, job_outcomes, read_history, with_costs
 from ftray.operations.admin.job_outcomes import job_rows
 from ftray.operations.admin.jobs import JobTable
 from ftray.operations.admin.kinds import ID_KINDS, kind_of
@@ -267,7 +267,7 @@ class ClusterState:
 
     def status(self) -> Row:
         """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`.
-        `waits` and `deadlocks` say why work waits."""
+        `waits` and `deadlocks` say why work waits, and `problems` why the cluster is not healthy."""
         view = self._view(optional=waits.TABLES)
         readers = view.nodes[:2]  # the second stands in if the first does not answer
         statuses = [each for _, each in view.ask_some(lambda node: q.GetStatus(gcs=node in readers))]
@@ -281,6 +281,8 @@ class ClusterState:
         whole = {"gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
         in_use = [bytes.fromhex(each["node"]["node_id"]) for each in answers if each["drivers"] or each["leases"]]
         whole |= waits.WaitReport(view).of_cluster(in_use)
+        faults = incidents(read_history(self._connection)) if view.tables else []
+        whole["problems"] = health.problems(whole, faults, system.wall_time())
         return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
 
     def add_explanations(self, kind: str, answer: Row) -> None:
@@ -369,16 +371,18 @@ def _named(kind: str, listed: Rows, identifier: str) -> Rows:
     found = [row for row in listed if name_key and row[name_key] == identifier]
     if kind == "nodes":
         found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
-    if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
-        found = [row for row in found if row["type"] == "SUBMISSION"]
+    if kind == "jobs":
+        found = found or [row for row in listed if identifier.lower() in row["job_ids"]]
     return [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
 
 
 def _admits(condition: Filter, row: Row) -> bool:
-    """A filter on `state` takes the GCS's name for it too."""
+    """A filter on `state` takes the GCS's name for it too, and one on `job_id` that of any of a job's drivers."""
     verdicts = [condition.admits(row.get(condition.key))]
     if condition.key == "state" and "gcs_state" in row:
         verdicts.append(condition.admits(row["gcs_state"]))
+    if condition.key == "job_id":
+        verdicts += map(condition.admits, row.get("job_ids", ()))
     return all(verdicts) if condition.negated else any(verdicts)
 
 

@@ -23,6 +23,7 @@ _READ = (
     "/api/logs",
     "/api/logs/read",
     "/api/logs/writer",
+    "/api/names",
     "/api/session",
     "/api/summary/{kind}",
     "/api/task_attempts/{id}",

@@ -5,9 +5,11 @@ Role: shell. The client chooses the submission id, so a submission that is repea
 
 from __future__ import annotations
 
+import getpass
 import json
 import os
 import secrets
+import socket
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
@@ -17,6 +19,7 @@ import msgspec
 from ftray.base.config import Config
 from ftray.base.ids import content_hash
 from ftray.base.pickled_names import stable_name
+from ftray.base.wire.text import shown
 from ftray.gcs.state.submissions import check_grace
 from ftray.operations.admin.dashboard_client import REPLY_TIMEOUT_S, Transport, log, refused
 from ftray.operations.admin.dashboard_client import JobRequestError as JobRequestError
@@ -135,6 +138,8 @@ class JobSubmissionClient:
             "entrypoint_label_selector": entrypoint_label_selector,
             "max_restarts": max_restarts or 0,
             "as_ray": bool(as_ray),
+            "submitter_user": _user(),
+            "submitter_host": shown(socket.gethostname()),
             **amounts,
         }
         reply = self.transport.json("POST", "/api/jobs/", content=json.dumps(request, default=dict))
@@ -238,6 +243,13 @@ class _Uploader:
                 "PUT", path, content=data, timeout_s=REPLY_TIMEOUT_S + len(data) / UPLOAD_BYTES_PER_S
             )
         return f"gcs://{name}"
+
+
+def _user() -> str | None:
+    try:
+        return shown(getpass.getuser())
+    except (KeyError, OSError):  # A container may run under an id that has no name.
+        return None
 
 
 def _path(job_id: str) -> str:

@@ -100,6 +100,10 @@ class JobDetails(JobInfo):
     """The job ids of all the job's drivers."""
     cost: Mapping[str, float] | None = None
     """`useful_s`, `repeated_s` and `waiting_s` (for machines) of all its drivers; None if the history has none."""
+    submitter_user: str | None = None
+    """The user who submitted the job, as stated by the client. Nothing verifies it."""
+    submitter_host: str | None = None
+    """The name of that user's machine, as stated by the client."""
 
     def model_dump(self) -> dict[str, Any]:
         """The fields as a dictionary, as with Ray's pydantic model."""

@@ -24,6 +24,8 @@ BYTES_MAX = {
     "runtime_env": 512 << 10,
     "entrypoint_resources": 16 << 10,
     "entrypoint_label_selector": 16 << 10,
+    "submitter_user": 1 << 10,
+    "submitter_host": 1 << 10,
 }
 _ROUTE_SUFFIXES = ("/stop", "/logs", "/logs/tail", "/logs/read")
 ALIAS_HOOK = "ftray.compat.install"

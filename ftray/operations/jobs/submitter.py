@@ -57,7 +57,7 @@ class JobSubmitter:
         submission_id = request.submission_id or f"ftraysubmit_{secrets.token_hex(8)}"
         submission = Submission(submission_id, os.urandom(16), now_ms(), request)
         job = self._table.stored(submission_id) or self._start(submission)
-        if job is None or job.submission.request != request:
+        if job is None or not request.repeats(job.submission.request):
             raise ValueError(
                 f"a different job with submission_id {visible(submission_id)} already exists: use another id, or "
                 "delete that job"

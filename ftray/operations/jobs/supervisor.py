@@ -28,6 +28,7 @@ import msgspec
 
 from ftray.base.ids import host_of
 from ftray.base.wire.node_queries import ReadJobLog
+from ftray.base.wire.text import last_drawn
 from ftray.driver.submitted import JOB_VARIABLE, JobLink, shared_file
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.commands import DeathCauseRecord, FinishJob
@@ -84,7 +85,7 @@ def outcome_of(exit_code: int, stopped: bool, tail: bytes) -> Outcome:
     how = f"failed with exit code {exit_code}"
     if exit_code < 0:
         how = f"was killed by signal {-exit_code} ({signal.strsignal(-exit_code)})"
-    lines = "\n".join(tail.decode("utf-8", "replace").splitlines()[-MESSAGE_LINES:])[-MESSAGE_CHARS_MAX:]
+    lines = "\n".join(last_drawn(tail.decode("utf-8", "replace")).splitlines()[-MESSAGE_LINES:])[-MESSAGE_CHARS_MAX:]
     hint = AS_RAY_HINT if lines.endswith("No module named 'ray'") else ""
     message = f"The entrypoint {how}.{hint}" + (f" Its last output:\n{lines}" if lines else "")
     return Outcome(records.FAILED, message, now_ms(), "JOB_ENTRYPOINT_COMMAND_ERROR", exit_code)

@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from ftray.base.wire.filters import LIMIT_MAX
 from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.job_files import JobFiles
 from ftray.operations.dashboard.replies import int_param, json_reply, user_errors
@@ -21,7 +22,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def listing(request: Request) -> Response:
-        answer = files.listing(request.query_params.get("job", ""), request.query_params.getlist("path"))
+        job, paths = request.query_params.get("job", ""), request.query_params.getlist("path")
+        if limit := int_param(request, "limit", 0, 1, LIMIT_MAX):
+            return json_reply(files.first(job, paths, limit))
+        answer = files.to_fetch(job, paths)
         if answer["problems"]:
             return json_reply({"error": "; ".join(answer["problems"]), **answer}, HTTPStatus.FAILED_DEPENDENCY)
         return json_reply(answer)

@@ -20,12 +20,13 @@ from ftray.operations.admin.connection import ClusterConnection
 from ftray.operations.admin.dashboards import find_dashboards
 from ftray.operations.admin.heads import read_heads
 from ftray.operations.admin.kinds import KINDS
+from ftray.operations.admin.names import read_names
 from ftray.operations.admin.nodes import describe_unanswered
 from ftray.operations.admin.state import LIMIT, ClusterState
 from ftray.operations.dashboard.replies import flag_param, int_param, json_reply, kind_param, user_errors
 
 NODE_TIMEOUT_S = 3.0
-BRIEF_KEYS = ("cluster", "unanswered", "waits", "deadlocks")
+BRIEF_KEYS = ("cluster", "unanswered", "waits", "deadlocks", "problems")
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
@@ -79,6 +80,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
             rows.append({"node_id": each.node_id, "url": each.url, "reachable": each.reachable, **about})
         return json_reply({"dashboards": rows})
 
+    def names(request: Request) -> Response:
+        found = read_names(connection, request.query_params.getlist("id"))
+        return json_reply({"names": {key: each._asdict() for key, each in found.items()}})
+
     def autoscaler(request: Request) -> Response:
         return json_reply({"autoscaler": read_status(connection)})
 
@@ -87,6 +92,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         Route("/api/cluster", status),
         Route("/api/dashboards", dashboards),
         Route("/api/heads", heads),
+        Route("/api/names", names),
         Route("/api/v0/tasks/{id}/cancel", cancel, methods=["POST"]),
         Route("/api/v0/actors/{id}/kill", kill, methods=["POST"]),
         Route("/api/v0/{kind}", list_rows),

@@ -2,6 +2,7 @@
 // A page has `sources()`, the data to poll, and `view(data)`. Its `detail` is the page for one id.
 import { NO_ANSWER, post } from "./api.js";
 import { h, patch } from "./dom.js";
+import { nameOf } from "./names.js";
 import { otherDashboards, rememberOthers } from "./others.js";
 import actors from "./pages/actors.js";
 import autoscaler from "./pages/autoscaler.js";
@@ -16,6 +17,7 @@ import stream from "./pages/stream.js";
 import tasks from "./pages/tasks.js";
 import usage from "./pages/usage.js";
 import { empty, gaps, heading, icon, notice, prose } from "./parts.js";
+import { changePlace } from "./places.js";
 import { href, poll, readRoute, refresh, store } from "./store.js";
 
 const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, stream, actors, usage, objects, groups, logs }));
@@ -32,6 +34,7 @@ function currentPage() {
 
 function draw() {
   rememberOthers();
+  document.title = [nameOf(store.page, store.id).slice(0, 24), (PAGES.get(store.page) ?? NOT_FOUND).title, "ftray"].filter(Boolean).join(" · ");
   const errors = [...new Set(Object.values(store.errors).filter(Boolean))];
   const stale = Object.keys(store.errors).some((name) => store.errors[name] && store.data[name]);
   const link = ([name, page]) => h("a", { href: href(name), "aria-current": name === store.page && "page" }, icon(name), page.title);
@@ -82,20 +85,21 @@ async function logOut() {
 
 function route(event) {
   const before = `${store.page}/${store.id}`;
+  const place = changePlace();
   readRoute();
   const moved = before !== `${store.page}/${store.id}`;
-  if (moved) Object.assign(store, { data: {}, local: {} });
+  if (moved || place) Object.assign(store, { data: place?.data ?? {}, local: place?.local ?? {} });
   const sources = currentPage().sources();
   store.names = Object.keys(sources).filter((name) => sources[name]);
-  document.title = [store.id.slice(0, 24), (PAGES.get(store.page) ?? NOT_FOUND).title, "ftray"].filter(Boolean).join(" · ");
   document.getElementById("dialog").close();
   poll(sources);
   draw();
   const current = document.querySelector("nav [aria-current]");
   if (current) current.parentNode.scrollLeft = current.offsetLeft - (innerWidth - current.offsetWidth) / 2;
-  if (moved && event) {
-    scrollTo(0, 0);
-    document.querySelector("main").focus({ preventScroll: true });
+  if (place || (moved && event)) {
+    const main = document.querySelector("main");
+    ([...main.querySelectorAll("a")].find((link) => link.href === place?.link) ?? main).focus({ preventScroll: true });
+    scrollTo(0, place?.top ?? 0);
   }
 }
 

@@ -2,6 +2,7 @@
 // Strings only ever become text nodes and attribute values: nothing here parses markup.
 
 const SVG_TAGS = new Set(["svg", "path", "line"]);
+// biome-ignore lint/suspicious/noControlCharactersInRegex: It looks for them.
 const INVISIBLE = /[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g;
 
 /** Shows terminal codes and direction overrides instead of hiding or obeying them. */
@@ -33,7 +34,7 @@ export function patch(parent, children) {
     existing.has(key) ? existing.get(key).push(node) : existing.set(key, [node]);
   }
   const nodes = wanted.map((child) => existing.get(child.tag ? child.key : "")?.shift() ?? create(child));
-  for (const unused of existing.values()) unused.forEach((node) => node.remove());
+  for (const unused of [...existing.values()].flat()) unused.remove();
   let next = parent.firstChild;
   nodes.forEach((node, index) => {
     // Moving an element would take its focus away, so its siblings move around it.

@@ -2,7 +2,7 @@
 const error = document.getElementById("error");
 
 function enter() {
-  location.replace("./" + (location.hash.startsWith("#/") ? location.hash : ""));
+  location.replace(`./${location.hash.startsWith("#/") ? location.hash : ""}`);
 }
 
 async function logIn(credential) {

@@ -2,6 +2,7 @@
 import { withoutEscapes } from "./ansi.js";
 import { h, patch } from "./dom.js";
 import { NONE, amount, count, number, sum, words } from "./format.js";
+import { lookUp, nameOf } from "./names.js";
 import { href, navigate, refresh, store } from "./store.js";
 
 const ICONS = {
@@ -65,8 +66,18 @@ export function shortId(page, id) {
   return `${id.slice(0, 6)}..${id.slice(24)}`;
 }
 
+/** Jobs and actors appear under their names, and everything else under its id. */
 export function idLink(page, id) {
-  return id ? h("a.id", { href: href(page, id), title: id }, shortId(page, id)) : null;
+  if (!id) return null;
+  const found = lookUp(page, id);
+  if (!found && !/^[0-9a-f]+$/.test(id)) return h("a.named", { href: href(page, id), title: id }, id);
+  if (!found) return h("a.id", { href: href(page, id), title: id }, shortId(page, id));
+  return h("a.named", { href: href(found.page, found.id), title: `${found.name} (${id})` }, found.name);
+}
+
+/** A message of the cluster, with a link in place of each job's id. */
+export function withLinks(text) {
+  return text.split(/(?<=\b[Jj]ob )([0-9a-f]{8})\b/).map((part, index) => (index % 2 && lookUp("jobs", part) ? idLink("jobs", part) : part));
 }
 
 /** A message, with its `commands` set as code. */
@@ -83,7 +94,7 @@ export function card(title, body, ...extras) {
 }
 
 export function notice(tone, ...content) {
-  return h("div.notice", { class: tone }, icon(tone), h("div", content));
+  return h("div.notice", { class: tone }, icon(tone), h("div", content.map((part) => (typeof part === "string" ? withLinks(part) : part))));
 }
 
 export function empty(title, advice) {
@@ -153,7 +164,7 @@ export function choice(label, value, options, onchange) {
 /** The parameters that narrow a page, each as a button that removes it. */
 export function scope(...names) {
   return names.filter((name) => store.params[name]).map((name) => {
-    const text = `${words(name.replace("_id", ""))}: ${shortId("nodes", store.params[name])}`;
+    const text = `${words(name.replace("_id", ""))}: ${name === "job_id" ? nameOf("jobs", store.params[name]) : shortId("nodes", store.params[name])}`;
     return h("button.chip", { key: name, "aria-label": `Remove the selection ${text}`, onclick: () => navigate({ [name]: "" }) }, h("span.clamp", text), icon("bad"));
   });
 }

@@ -13,7 +13,8 @@ const CLOCKS = [["false", "Running and waiting"], ["true", "CPU only"]];
 
 /** A result stays on the page after its target has ended. */
 export function profiler(kind, id, isRunning) {
-  const state = (store.local.profiler ??= { duration_s: "5", cpu_only: "false" });
+  store.local.profiler ??= { duration_s: "5", cpu_only: "false" };
+  const state = store.local.profiler;
   if (store.isViewer || (!isRunning && !state.what)) return null;
   const set = (changes) => {
     Object.assign(state, changes);

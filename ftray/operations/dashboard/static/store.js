@@ -25,8 +25,7 @@ let sleepers = new Set();
 let redrawing = false;
 
 export function readRoute() {
-  const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/s);
-  const [page, id = ""] = path.split("/");
+  const [, page, id, search] = location.hash.match(/^#?\/?([^/?]*)\/?([^?]*)\??(.*)$/s);
   store.page = page || "overview";
   store.params = Object.fromEntries(new URLSearchParams(search));
   try {
@@ -43,7 +42,7 @@ export function href(page, id, params) {
 /** Changes parameters that only affect the display. They are part of the URL, so a view can be shared. */
 export function setParams(params) {
   Object.assign(store.params, params);
-  history.replaceState(null, "", href(store.page, store.id, store.params));
+  history.replaceState(history.state, "", href(store.page, store.id, store.params));
   store.onchange();
 }
 
@@ -73,7 +72,7 @@ export function poll(sources) {
 export function refresh() {
   const waking = sleepers;
   sleepers = new Set();
-  waking.forEach((wake) => wake());
+  for (const wake of waking) wake();
 }
 
 async function repeat(name, load, own) {

@@ -1,6 +1,7 @@
 // A table that filters and sorts its rows. Its state is in the URL's parameters.
 import { h } from "./dom.js";
 import { NONE, number } from "./format.js";
+import { nameOf, withNames } from "./names.js";
 import { absent, card, empty, idLink, stateLabel } from "./parts.js";
 import { setParams, store } from "./store.js";
 
@@ -16,15 +17,16 @@ export function column(label, value, show = (each) => each, classes = "") {
 }
 
 export function idColumn(label, page, field, classes = "minor") {
-  return column(label, field, (id) => idLink(page, id), classes);
+  const { value } = column(label, field);
+  return column(label, (row) => value(row) && `${nameOf(page, value(row))} ${value(row)}`, (_, row) => idLink(page, value(row)), classes);
 }
 
 export function clamped(text) {
-  return text && h("span.clamp", { title: text.slice(0, 1000) }, text.slice(0, 1000));
+  return text && h("span.clamp", { title: text.slice(0, 1000) }, withNames(text.slice(0, 1000)));
 }
 
 /** `data` is a source's `{rows, total}`. `none` is the title and the advice to show without rows. */
-export function table({ title, data, columns, key, none, controls = [], step = ROWS_STEP }) {
+export function table({ title, data, columns, key, none, controls = [], remarks = [], step = ROWS_STEP }) {
   const name = title.toLowerCase().replace(/\W+/g, "-");
   const text = store.params[`${name}.filter`] ?? "";
   const filter = h("input", {
@@ -32,7 +34,7 @@ export function table({ title, data, columns, key, none, controls = [], step = R
     oninput: (event) => setParams({ [`${name}.filter`]: event.target.value }),
   });
   const body = absent(data) ?? (data.rows.length ? contents(name, title, data, columns, key, text, step) : empty(...none));
-  return card(title, body, h("div.controls", controls, data?.rows.length > 0 && filter));
+  return card(title, [remarks.length > 0 && h("div.remarks", { role: "alert" }, remarks), body], h("div.controls", controls, data?.rows.length > 0 && filter));
 }
 
 function contents(name, title, data, columns, key, text, step) {

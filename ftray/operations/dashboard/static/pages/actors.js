@@ -1,7 +1,7 @@
 import { list, one, post, source } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, number, resources } from "../format.js";
-import { action, badge, card, choice, facts, heading, idLink, missing, notice, scope, stateLabel } from "../parts.js";
+import { action, badge, card, choice, facts, heading, idLink, missing, notice, scope, shortId, stateLabel } from "../parts.js";
 import { profiler } from "../profiler.js";
 import { href, navigate, store } from "../store.js";
 import { clamped, column, idColumn, table } from "../table.js";
@@ -48,9 +48,10 @@ export function actorTable(data, controls, usage) {
     key: (row) => row.actor_id,
     none: ["No actors", "Actors appear here when a program calls `.remote()` on a class, unless a selection excludes them."],
     columns: [
-      column("Class", "class_name", (name, row) => [h("a", { href: href("actors", row.actor_id) }, clamped(name)), h("span.quiet.small.on-phone", clamped(row.name))], "name"),
-      column("Name", "name", clamped, "text minor"),
-      idColumn("Id", "actors", "actor_id"),
+      column("Actor", (row) => `${row.name} ${row.class_name}`.trim(), (_, row) => [
+        h("a", { href: href("actors", row.actor_id) }, clamped(row.name || row.class_name)), row.name && h("span.quiet.small", clamped(row.class_name)),
+      ], "name"),
+      column("Id", "actor_id", (id) => h("a.id", { href: href("actors", id), title: id }, shortId("actors", id)), "minor"),
       column("State", "state", (state) => badge(state)),
       column("Restarts", "num_restarts", number, "number"),
       ...(usage ? usageColumns : []),
@@ -65,7 +66,7 @@ function details(actor) {
   const kill = action("Kill the actor", "Its process will be killed, and its state will be lost.",
     ({ restart }) => post(`api/v0/actors/${actor.actor_id}/kill`, { restart }), actor.max_restarts ? { restart: "Let it restart" } : {});
   return [
-    heading(actor.class_name, actor.name ? `Actor named ${actor.name}` : "Actor", badge(actor.state), actor.state !== "DEAD" && kill),
+    heading(actor.name || actor.class_name, actor.name ? `Actor of the class ${actor.class_name}` : "Actor", badge(actor.state), actor.state !== "DEAD" && kill),
     actor.reason && notice(actor.state === "DEAD" || actor.state === "PARKED" ? "bad" : "warn", reason(actor)),
     actor.state === "PARKED" && notice("warn", "It cannot start from its saved state, which is kept. Remove the cause and run ",
       h("code", "ftray restart-actor"), ", which also takes new code. ", h("code", "ftray export-actor"), " writes the state to a file."),

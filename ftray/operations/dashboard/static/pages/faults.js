@@ -2,9 +2,10 @@
 import { list, source } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, duration, number, sum } from "../format.js";
-import { absent, badge, block, card, choice, empty, heading, icon, idLink, missing, shortId, tile, toneOf } from "../parts.js";
+import { lookUp, withNames } from "../names.js";
+import { absent, badge, block, card, choice, empty, heading, icon, idLink, missing, shortId, tile, toneOf, withLinks } from "../parts.js";
 import { href, navigate, redraw, setParams, store } from "../store.js";
-import { clamped, column, idColumn, table } from "../table.js";
+import { column, idColumn, table } from "../table.js";
 
 const WINDOWS = [["", "All"], ["300", "5 minutes"], ["3600", "1 hour"], ["86400", "24 hours"]];
 const OUTCOMES = [["", "All"], ["recovered", "Recovered"], ["recovering", "Recovering"], ["lost", "With losses"]];
@@ -21,7 +22,7 @@ function sentence(text) {
 /** Splits a message into what happened and why. */
 export function headline(message) {
   const [, what, why] = message.match(/^(.*?)(?:: (.*))?$/s);
-  return [sentence(what), why];
+  return [sentence(withNames(what)), why];
 }
 
 export function outcomeBadge({ state, recovery_s, losses }) {
@@ -103,7 +104,7 @@ function timeline(incidents, nowS, jobs, nodes) {
 
   const marker = (each) => h("a.marker", {
     key: each.id, class: TONES[each.state], href: href("faults", each.id), style: { left: `${at(each.start_s)}%` },
-    title: sentence(each.title), "aria-label": `${clock(each.start_s * 1000)}: ${each.title} (${each.state})`,
+    title: sentence(withNames(each.title)), "aria-label": `${clock(each.start_s * 1000)}: ${each.title} (${each.state})`,
   }, icon("faults"));
   const nodeLane = ([id, own]) => {
     const node = nodes.find((each) => each.node_id === id);
@@ -113,7 +114,7 @@ function timeline(incidents, nowS, jobs, nodes) {
       own.map((each) => h("span.outage", { class: TONES[each.state], style: span(each.start_s, each.end_s ?? nowS) })),
       own.toReversed().map(marker));
   };
-  const affects = (each, job) => (job.job_ids ?? [job.job_id]).some((id) => each.job_ids.includes(id));
+  const affects = (each, job) => job.job_ids.some((id) => each.job_ids.includes(id));
   const jobLane = (job) => {
     const id = job.submission_id || job.job_id;
     return lane(id, ["Job ", idLink("jobs", id)],
@@ -169,9 +170,14 @@ function incidentCard(incident, nowS, detailed = false) {
         h("h2", detailed ? title : h("a", { href: href("faults", incident.id) }, title)),
         h("span.quiet.small", clock(start * 1000), cause && ` · ${cause}`,
           incident.node_id && [" · node ", idLink("nodes", incident.node_id)],
-          incident.job_ids.slice(0, 3).map((id) => [" · job ", idLink("jobs", id)]))),
+          jobsOf(incident).slice(0, 3).map((id) => [" · job ", idLink("jobs", id)]))),
       outcomeBadge(incident)),
     losses.length + elections.length > 0 && h("ul.branches", elections.map(electionBranch), losses.map(lossBranch)));
+}
+
+/** An id for each job that the fault has hit. A job's drivers and its supervisor have different ones. */
+function jobsOf({ job_ids }) {
+  return [...new Map(job_ids.map((id) => [lookUp("jobs", id)?.id ?? id, id])).values()];
 }
 
 function outcomeTone(kind) {
@@ -182,8 +188,9 @@ function outcomeTone(kind) {
 function examples({ subject, examples: all, lost }, detailed) {
   const page = subject === "drivers" ? "jobs" : subject;
   // The example of a submitted job has its supervisor's id, and the submission's id as its name.
-  const target = (each) => (subject === "drivers" && each.id.length > JOB_ID_LENGTH ? each.name : each.id);
-  const link = (each) => h("a", { href: href(page, target(each)), title: each.id }, each.name || shortId(page, each.id));
+  const link = (each) => (subject === "drivers"
+    ? idLink("jobs", each.id.length > JOB_ID_LENGTH ? each.name : each.id)
+    : h("a", { href: href(page, each.id), title: each.id }, each.name || shortId(page, each.id)));
   if (!detailed) {
     const distinct = [...new Map(all.map((each) => [each.name, each])).values()];
     return h("div.small.examples", distinct.slice(0, 3).map((each, index) => [index > 0 && ", ", link(each)]));
@@ -204,7 +211,8 @@ function eventTable({ events, start_s }) {
     columns: [
       column("After", (row) => row.time_s - start_s, duration, "number"),
       column("Severity", "severity", (severity) => badge(severity, sentence(severity), tones[severity]), "minor"),
-      column("Event", (row) => sentence(row.message), clamped, "text"),
+      column("Event", (row) => withNames(row.message), (text, row) => h("span.clamp", { title: text }, withLinks(sentence(row.message))), "text"),
+      idColumn("Actor", "actors", "actor_id"),
       idColumn("Job", "jobs", "job_id"),
     ],
   });

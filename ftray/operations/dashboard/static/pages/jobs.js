@@ -1,7 +1,9 @@
 import { get, list, one, post, source, summary } from "../api.js";
 import { h } from "../dom.js";
+import { jobFiles } from "../files.js";
 import { follower, logView } from "../follow.js";
 import { clock, duration, elapsed, pairs, words } from "../format.js";
+import { nameOf } from "../names.js";
 import { action, badge, block, card, facts, heading, idLink, missing } from "../parts.js";
 import { profiler } from "../profiler.js";
 import { href, store } from "../store.js";
@@ -15,7 +17,9 @@ const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
 const runTime = (job) => (job.end_time || isActive(job) ? elapsed(job.start_time, job.end_time) : null);
 const remark = (job) => (["RUNNING", "SUCCEEDED"].includes(job.status) ? null : job.message);
 const spent = (seconds) => (seconds === 0 ? "none" : duration(seconds));
-const path = (job, rest) => `api/jobs/${encodeURIComponent(job.submission_id)}/${rest}`;
+const submitter = (job) => [job.submitter_user, job.submitter_host].filter(Boolean).join("@");
+const path = (job, rest) => `api/jobs/${encodeURIComponent(idOf(job))}/${rest}`;
+const SEE_ALSO = { tasks: "Tasks", stream: "Task stream", actors: "Actors" };
 
 export default {
   title: "Jobs",
@@ -28,9 +32,10 @@ export default {
       key: idOf,
       none: ["No jobs yet", 'Use `ftray job submit -- python program.py`, or run a program with `ftray.init(address="auto")`.'],
       columns: [
-        column("Job", idOf, (id) => idLink("jobs", id)),
+        column("Job", idOf, (id) => idLink("jobs", id), "name"),
         column("Status", "status", (status) => badge(status)),
         column("Entrypoint", "entrypoint", (text) => text && h("code", clamped(text)), "text minor"),
+        column("Submitted by", submitter, clamped, "name minor"),
         column("Started", "start_time", clock, "minor"),
         column("Duration", runTime, duration, "number"),
         column("Message", (row) => remark(row)?.trim().split("\n").at(-1), clamped, "text minor"),
@@ -45,7 +50,8 @@ function detailSources() {
   const load = one("jobs", store.id);
   let latest;
   const job = async () => {
-    const answer = await (latest = load());
+    latest = load();
+    const answer = await latest;
     latest = answer;
     return answer;
   };
@@ -71,13 +77,13 @@ function details(job, { tasks, usage, faults, output }) {
   if (environment.env_vars) environment.env_vars = Object.keys(environment.env_vars); // The values may be secrets.
   const stop = action("Stop the job", "Its driver, tasks and actors will be ended. This cannot be undone.", () => post(path(job, "stop")));
   return [
-    heading(`Job ${idOf(job)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), job.submission_id && isActive(job) && stop),
+    heading(`Job ${job.submission_id || nameOf("jobs", job.job_id)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), isActive(job) && stop),
     job.status === "FAILED" && card("Error", block(job.message || job.error_type, "Error")),
     card("Details", facts({
       Type: words(job.type),
       Message: job.status !== "FAILED" && remark(job),
       "Job id": job.job_id && h("code", job.job_id),
-      "See also": job.job_id && h("a", { href: href("stream", "", { job_id: job.job_id }) }, "Task stream"),
+      "Submitted by": submitter(job) && h("span", { title: "As stated by the client" }, submitter(job)),
       Started: clock(job.start_time),
       Ended: clock(job.end_time),
       Duration: duration(runTime(job)),
@@ -91,11 +97,12 @@ function details(job, { tasks, usage, faults, output }) {
       Namespace: job.namespace,
       Metadata: pairs(job.metadata),
       "Runtime environment": Object.keys(environment).length > 0 && h("code", JSON.stringify(environment)),
-      "See also": job.job_id && ["tasks", "actors"].map((page) => h("a.spaced", { href: href(page, "", { job_id: job.job_id }) }, words(page))),
+      "See also": job.job_id && Object.entries(SEE_ALSO).map(([page, label]) => h("a.spaced", { href: href(page, "", { job_id: job.job_id }) }, label)),
     })),
     profiler("job", idOf(job), job.status === "RUNNING"),
     job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
     progressTable(tasks, job.job_id),
+    jobFiles(idOf(job), job.status),
     usage && usageTables(usage, job.job_id, 5).slice(isActive(job) ? 0 : 1),
     relatedFaults(faults),
   ];

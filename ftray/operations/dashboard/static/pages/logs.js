@@ -2,9 +2,10 @@ import { request, source } from "../api.js";
 import { h } from "../dom.js";
 import { follower, logView } from "../follow.js";
 import { bytes, clock } from "../format.js";
+import { nameOf } from "../names.js";
 import { heading, idLink, notice, scope } from "../parts.js";
 import { href, store } from "../store.js";
-import { column, idColumn, table } from "../table.js";
+import { column, table } from "../table.js";
 
 const TAIL_LINES = 2000;
 
@@ -14,8 +15,8 @@ export function workerLogs(node_id, pid) {
 }
 
 /** Links to the actor or to the tasks of a worker's file. */
-function writer({ node_id, pid, actor_id, class_name }) {
-  if (actor_id) return h("a", { href: href("actors", actor_id) }, class_name);
+function writer({ node_id, pid, actor_id }) {
+  if (actor_id) return idLink("actors", actor_id);
   return pid && h("a", { href: href("tasks", "", { node_id, worker_pid: pid }) }, `tasks in process ${pid}`);
 }
 
@@ -30,7 +31,7 @@ export default {
       key: (row) => `${row.node_id} ${row.file}`,
       none: ["No log files", "A worker gets a file when it first prints."],
       columns: [
-        column("File", (row) => `${row.file} ${row.class_name ?? ""}`, (_, row) => [
+        column("File", (row) => `${row.file} ${row.class_name ?? ""} ${nameOf("actors", row.actor_id ?? "")}`, (_, row) => [
           h("a", { href: href("logs", row.file, { node_id: row.node_id }) }, row.file), row.pid && h("div.quiet.small", "of ", writer(row)),
         ]),
         column("Node", "node_id", (id, row) => [idLink("nodes", id), row.copied_s && h("div.quiet.small", "dead; a copy")]),

@@ -96,7 +96,7 @@ function workerTable(workers) {
     columns: [
       column("Process", "pid", String),
       column("Type", "worker_type", words, "minor"),
-      column("State", (row) => (row.is_alive ? row.state || "ALIVE" : "DEAD"), (value, row) => badge(value, words(value), value === "BUSY" ? "busy" : "idle")),
+      column("State", (row) => (row.is_alive ? row.state || "ALIVE" : "DEAD"), (value) => badge(value, words(value), value === "BUSY" ? "busy" : "idle")),
       column("Activity", (row) => row.running || row.exit_detail, clamped, "text"),
       idColumn("Job", "jobs", "job_id"),
       idColumn("Actor", "actors", "actor_id"),

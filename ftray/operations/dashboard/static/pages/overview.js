@@ -1,13 +1,14 @@
 import { list, source, summary } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, number } from "../format.js";
-import { absent, badge, card, empty, heading, notice, progress, resourceMeters, tally, tile } from "../parts.js";
+import { absent, badge, card, empty, heading, notice, progress, resourceMeters, tally, tile, withLinks } from "../parts.js";
 import { utilization, utilizationSource } from "../plot.js";
 import { href, store } from "../store.js";
 import { headline, outcomeBadge } from "./faults.js";
 import { byAttention } from "./tasks.js";
 
 const ROWS = 5;
+const PROBLEMS_MAX = 3;
 
 export default {
   title: "Overview",
@@ -24,7 +25,7 @@ export default {
   }),
   view: (data) => [
     heading("Overview", "The cluster at a glance.", health(data)),
-    deadlocks(data.cluster),
+    problems(data.cluster),
     tiles(data),
     utilization(data.samples, data.faults?.incidents),
     h("div.columns",
@@ -39,19 +40,23 @@ function health({ heads, cluster }) {
   if (store.errors.heads || store.errors.cluster) return badge("", "Unknown", "idle");
   if (heads?.problem) return badge("", "No leader", "bad");
   if (!heads || !cluster) return null;
-  if (cluster.deadlocks.length) return badge("", count(cluster.deadlocks.length, "deadlock"), "bad");
+  const [worst] = cluster.problems;
+  if (worst?.severity === "error") return badge("", worst.title, "bad");
   const away = heads.heads.filter((head) => head.role === "away").length;
   if (away) return badge("", `${count(away, "head")} down`, "warn");
-  return cluster.unanswered.length ? badge("", `${count(cluster.unanswered.length, "node")} silent`, "warn") : badge("", "Healthy", "good");
+  if (heads.heads.some((head) => head.disk_full)) return badge("", "A head’s disk is full", "warn");
+  if (cluster.unanswered.length) return badge("", `${count(cluster.unanswered.length, "node")} silent`, "warn");
+  return worst ? badge("", worst.title, "warn") : badge("", "Healthy", "good");
 }
 
-function deadlocks(cluster) {
-  return cluster?.deadlocks.slice(0, ROWS).map((each) => notice("bad", each.reason));
+function problems(cluster) {
+  return cluster?.problems.slice(0, PROBLEMS_MAX).map(({ severity, title, reason, incident_id }) =>
+    notice(severity === "error" ? "bad" : "warn", incident_id && [h("a", { href: href("faults", incident_id) }, title), ": "], reason));
 }
 
 function waits(cluster) {
   if (!cluster?.waits.length) return null;
-  const rows = cluster.waits.slice(0, ROWS).map((each) => h("li", { key: each.reason }, h("span.reason", each.reason)));
+  const rows = cluster.waits.slice(0, ROWS).map((each) => h("li", { key: each.reason }, h("span.reason", withLinks(each.reason))));
   return card("Waiting", h("ul.rows", rows), h("a", { href: href("tasks") }, "All tasks"));
 }
 

@@ -61,13 +61,14 @@ function colourFunctions({ lanes }) {
   const names = [...busy.keys()].sort((a, b) => busy.get(b) - busy.get(a));
   const free = new Set(PALETTE);
   const lacking = names.slice(0, PALETTE.length).filter((name) => !free.delete(colours.get(name)));
-  lacking.forEach((name, index) => colours.set(name, [...free][index]));
-  names.forEach((name, index) => colours.has(name) || colours.set(name, PALETTE[index % PALETTE.length]));
+  for (const [index, name] of lacking.entries()) colours.set(name, [...free][index]);
+  for (const [index, name] of names.entries()) if (!colours.has(name)) colours.set(name, PALETTE[index % PALETTE.length]);
   return names;
 }
 
 function legend(stream) {
-  const names = (stream.functions ??= colourFunctions(stream));
+  stream.functions ??= colourFunctions(stream);
+  const names = stream.functions;
   const key = (name) => h("span.key.line", { key: name, title: name, rendered: (element) => element.style.setProperty("--mark", colours.get(name)) }, name || "Unnamed calls");
   return [
     h("div.legend.functions", names.slice(0, PALETTE.length).map(key),
@@ -98,7 +99,9 @@ function lanes(stream) {
 
 /** A lane is described once for each answer, so that a pointer's move redraws nothing but the caption. */
 const described = new WeakMap();
-const resized = new ResizeObserver((entries) => entries.forEach(({ target }) => (target.isConnected ? target.paint() : resized.unobserve(target))));
+const resized = new ResizeObserver((entries) => {
+  for (const { target } of entries) target.isConnected ? target.paint() : resized.unobserve(target);
+});
 
 function lane(each, stream) {
   const look = `${document.documentElement.dataset.theme} ${matchMedia("(prefers-color-scheme: dark)").matches}`;

@@ -1,6 +1,7 @@
 import { source } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, duration, percent } from "../format.js";
+import { lookUp } from "../names.js";
 import { card, choice, facts, heading, idLink, missing, scope } from "../parts.js";
 import { profiler } from "../profiler.js";
 import { href, navigate, store } from "../store.js";
@@ -55,7 +56,7 @@ export function usageCard(data) {
 export function usageTables(data, job_id, step = 10) {
   const pageOf = (row) => (row.actor_id ? href("actors", row.actor_id) : row.task_id ? href("tasks", row.task_id) : href("usage", row.worker_id));
   const process = (row) => `${row.kind} ${row.pid}${row.subprocesses ? ` +${row.subprocesses}` : ""}`;
-  const runs = (row) => (row.kind === "driver" ? "driver" : row.name || "idle worker");
+  const runs = (row) => (row.kind === "driver" ? "driver" : lookUp("actors", row.actor_id)?.name || row.name || "idle worker");
   const isFunction = (name) => !name.endsWith(".*") && name !== "(other)";
   return [
     table({
