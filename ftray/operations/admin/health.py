@@ -35,7 +35,7 @@ def _of_waits(status: Row) -> Iterator[Problem]:
     """A cycle that is no deadlock has a timeout or an `await`. Each member reports it, so one stands for all."""
     yield from (Problem(ERROR, "Deadlock", each["reason"]) for each in status["deadlocks"])
     if cycles := [each["reason"] for each in status["waits"] if each["reason"].endswith(CYCLE)]:
-        yield Problem(WARNING, "Cycle of waits", min(cycles, key=len))
+        yield Problem(WARNING, "Cycle of waits", cycles[0])
 
 
 def _of_faults(incidents: Iterable[Row], now_s: float) -> Iterator[Problem]:

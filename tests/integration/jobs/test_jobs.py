@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import io
 import json
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import zipfile
@@ -117,6 +119,7 @@ def test_a_job_runs_with_its_files_on_a_node_that_is_no_head(
     assert "from a task" in logs
     assert (job.status, job.type, job.driver_exit_code) == (JobStatus.SUCCEEDED, JobType.SUBMISSION, 0)
     assert (job.metadata, job.driver_node_id) == ({"team": "a"}, cluster.nodes[0].node_id)
+    assert (job.submitter_user, job.submitter_host) == (getpass.getuser(), socket.gethostname())
     assert job.job_id is not None
     assert client.get_job_info(job.job_id) == job
     assert [each for each in client.list_jobs() if each.job_id == job.job_id] == [job]
@@ -156,6 +159,11 @@ def test_a_restarted_job_that_fails_has_one_outcome_everywhere(cluster: Cluster,
         True,
         "The entrypoint failed with exit code 255.",
     )
+    assert [each["restarted"] for each in jobs if each["submission_id"] == "twice"] == [False, True]
+    submitter = f"{getpass.getuser()}@{socket.gethostname()}"
+    assert f"Submitted by {submitter}" in cli(cluster, "status", "twice").stdout
+    (line,) = (each for each in cli(cluster, "list").stdout.splitlines() if " twice " in each)
+    assert submitter in line
 
 
 @slow

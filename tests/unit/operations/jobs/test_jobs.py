@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.cli.job import read_environment, shell_command
+from ftray.cli.job import read_environment, shell_command, whole_lines
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.operations.admin import job_records as r
 from ftray.operations.admin.dashboard_servers import Server, find_servers, further_servers
@@ -24,7 +24,7 @@ from ftray.operations.jobs import uploads
 from ftray.operations.jobs.entrypoint import GUARD, variables_for
 from ftray.operations.jobs.output import choose_copies
 from ftray.operations.jobs.requests import environment_of, parse_request
-from ftray.operations.jobs.supervisor import was_killed
+from ftray.operations.jobs.supervisor import outcome_of, was_killed
 from ftray.raylet.admin.job_log_files import JobLogFiles
 from ftray.raylet.session.addresses import is_url
 
@@ -43,6 +43,7 @@ from ftray.raylet.session.addresses import is_url
         ({"submission_id": "../x"}, "part of a URL"),
         ({"job_id": "x/logs"}, "part of a URL"),
         ({"entrypoint_num_cpus": -1}, "resources are not valid"),
+        ({"submitter_user": "x" * 2_000}, "over the limit"),
         ({"max_restarts": -2}, "max_restarts must be"),
         ({"runtime_env": {"env_var": {}}}, "did you mean 'env_vars'"),
         ({"runtime_env": {"conda": "x"}}, "runtime_env is not valid"),
@@ -52,6 +53,23 @@ from ftray.raylet.session.addresses import is_url
 def test_a_bad_request_is_explained(fields: dict[str, Any], reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         environment_of(parse_request(json.dumps({"entrypoint": "true", **fields}).encode()), str)
+
+
+def test_another_user_may_repeat_a_submission() -> None:
+    request = r.JobRequest(entrypoint="true", submitter_user="ada", submitter_host="laptop")
+    assert request.repeats(r.JobRequest(entrypoint="true"))
+    assert not request.repeats(msgspec.structs.replace(request, entrypoint="false"))
+
+
+@given(st.lists(st.text("ab\r\n", max_size=6)))
+def test_a_pipe_gets_the_last_state_of_each_line_however_the_output_is_cut(pieces: list[str]) -> None:
+    lines = ["".join([each for each in line.split("\r") if each][-1:]) for line in "".join(pieces).split("\n")]
+    assert "".join(whole_lines(pieces)) == "\n".join(lines)
+
+
+def test_a_bar_is_one_line_of_a_failure() -> None:
+    tail = b"ValueError: bad\n" + b"".join(b"\r%d%%" % percent for percent in range(61))
+    assert outcome_of(1, False, tail).message.endswith("Its last output:\nValueError: bad\n60%")
 
 
 def test_records_of_an_earlier_job_with_the_same_id_do_not_count() -> None:
