@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import expect
-from support.browser import CHROMIUM, chromium, inspect, opened, visit
+from support.browser import CHROMIUM, LOOKS, chromium, inspect, opened, visit
 from support.processes import wait_until
 
 from ftray.base.wire.tokens import Tokens
@@ -116,19 +116,18 @@ def command(cluster, *words):
     return subprocess.run(words, env=environment, check=True, capture_output=True, text=True).stdout
 
 
-def looks(browser, cluster, route, text):
-    """Checks that a page is legible, wide and on a phone."""
-    for look in ("light", "phone"):
-        with opened(browser, cluster.dashboard_urls[0], cluster.token, look) as page:
-            visit(page, route)
-            expect(page.locator("main")).to_contain_text(text)
-            assert not inspect(page, f"{look}-story-{re.sub('[^a-z]+', '-', f'{route} {text}'.lower())}")
+def check_looks(page, name):
+    """The page must be legible on a phone, and wide."""
+    for look in ("phone", "light"):
+        page.set_viewport_size(LOOKS[look]["viewport"])
+        assert not inspect(page, f"{look}-{name}")
 
 
 def test_a_job_has_a_page_with_its_submitter_its_output_and_its_links(page, client):
     submitter = f"{getpass.getuser()}@{socket.gethostname()}"
     visit(page, "jobs")
     expect(page.get_by_role("row", name=JOB)).to_contain_text(submitter)
+    check_looks(page, "jobs-by")
     page.get_by_role("link", name=JOB).click()
     expect(page.get_by_role("region", name="Details")).to_contain_text(f"Submitted by{submitter}")
     expect(page.get_by_role("log")).to_contain_text("trained")
@@ -141,7 +140,7 @@ def test_a_job_has_a_page_with_its_submitter_its_output_and_its_links(page, clie
         expect(page.locator("h1")).to_have_text(f"Job {JOB}")
 
 
-def test_the_files_are_listed_as_text_and_downloaded(browser, cluster, page):
+def test_the_files_are_listed_as_text_and_downloaded(page):
     visit(page, ROUTE)
     files = page.get_by_role("region", name="Files")
     expect(files.locator("tbody tr")).to_have_count(3)
@@ -152,13 +151,14 @@ def test_the_files_are_listed_as_text_and_downloaded(browser, cluster, page):
             files.get_by_role("button", name=name).click()
         assert Path(download.value.path()).read_bytes() == content
     assert download.value.suggested_filename == "model.bin"
-    looks(browser, cluster, ROUTE, "out/model.bin")
+    check_looks(page, "job-files")
 
 
 def test_a_viewer_gets_names_but_no_files(browser, cluster, client):
     viewer = Tokens(bytes.fromhex(cluster.token)).of_viewers().new.hex()
     with opened(browser, cluster.dashboard_urls[0], viewer) as page:
         visit(page, "actors")
+        check_looks(page, "viewer-actors")
         page.get_by_role("row", name="weights").get_by_role("link", name=JOB).click()
         expect(page.get_by_role("region", name="Files")).to_contain_text("Not for viewers")
         ask = "async (path) => (await import('/static/api.js')).get(path).catch((error) => error.message)"
@@ -179,18 +179,20 @@ def test_jobs_and_actors_appear_under_their_names(page, client):
         link = page.get_by_role("link", name=name, exact=True).first
         expect(link).to_be_visible()
         assert job.job_id not in page.locator("main").inner_text()
+        check_looks(page, f"names-{route.partition('/')[0]}")
         link.click()
         expect(page.locator("h1")).to_have_text(title)
 
 
-def test_overview_names_a_cycle_of_await_and_the_program_is_stopped_on_its_page(browser, cluster, page, tmp_path):
+def test_overview_names_a_cycle_of_await_and_the_program_is_stopped_on_its_page(cluster, page, tmp_path):
     verdict = page.locator(".heading .badge")
     expect(verdict).to_have_text("Healthy")
     (tmp_path / "cycle.py").write_text(CYCLE)
     with subprocess.Popen([sys.executable, tmp_path / "cycle.py"], env={**os.environ, **cluster.environ}) as program:
         try:
             expect(verdict).to_have_text("Cycle of waits", timeout=60_000)
-            looks(browser, cluster, "overview", "waits in await")
+            expect(page.locator(".page > .notice")).to_contain_text("waits in await")
+            check_looks(page, "cycle")
             assert "these waits form a cycle" in command(cluster, "status").partition("in use")[0]
             visit(page, "jobs")
             page.get_by_role("link", name="cycle.py").click()
@@ -205,7 +207,7 @@ def test_overview_names_a_cycle_of_await_and_the_program_is_stopped_on_its_page(
     expect(verdict).to_have_text("Healthy")
 
 
-def test_every_view_says_that_a_killed_driver_was_restarted(browser, cluster, page, client):
+def test_every_view_says_that_a_killed_driver_was_restarted(cluster, page, client):
     first = client.get_job_info(JOB)
     os.kill(int(first.driver_info.pid), signal.SIGKILL)
     has_trained(client, 2)
@@ -231,8 +233,11 @@ def test_a_node_takes_the_job_with_it_and_the_leader_changes(browser, cluster, p
     expect(page.locator(".notice", has_text=node.node_id[:12])).to_contain_text("1 driver lost: 1 restarted")
     expect(page.locator(".heading .badge")).not_to_have_text("Healthy")
     assert "1 driver lost: 1 restarted" in command(cluster, "status")
-    looks(browser, cluster, "overview", "driver lost")
-    looks(browser, cluster, "faults", JOB)
+    check_looks(page, "overview-after-faults")
+    visit(page, "faults")
+    expect(page.locator(".incident").first).to_contain_text(f"job {JOB}")
+    check_looks(page, "faults-of-a-job")
+    page.close()
 
     urls = cluster.dashboard_urls
     if len(urls) > 1:
@@ -243,4 +248,4 @@ def test_a_node_takes_the_job_with_it_and_the_leader_changes(browser, cluster, p
         visit(page, ROUTE)
         expect(page.get_by_role("region", name="Details")).to_contain_text(getpass.getuser(), timeout=60_000)
         expect(page.get_by_role("region", name="Files")).to_contain_text("out/model.bin")
-        assert not inspect(page, "story-after-faults")
+        check_looks(page, "job-after-faults")

@@ -104,6 +104,13 @@ def test_paths_cannot_leave_the_folder(cluster: Cluster, upload: Path, tmp_path:
     assert "'link'" in missing and "outside" in outside and not (upload / "b").exists()
 
 
+def test_a_limited_listing_has_files_that_are_too_large_to_fetch_at_once(cluster: Cluster, upload: Path) -> None:
+    client = client_of(cluster)
+    job, _ = run(client, upload, f"truncate -s {LIMIT_BYTES} a b")
+    listing = client.transport.json("GET", "/api/job_files", params={"job": job, "limit": 1})
+    assert ([file["path"] for file in listing["files"]], listing["total"]) == (["a"], 2)
+
+
 def test_a_viewer_gets_no_files(cluster: Cluster) -> None:
     token = Tokens(bytes.fromhex(cluster.token)).of_viewers().in_use.hex()
     viewer = JobSubmissionClient(cluster.dashboard_urls[0], headers={"Authorization": f"Bearer {token}"})

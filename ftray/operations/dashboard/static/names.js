@@ -2,7 +2,7 @@
 import { get } from "./api.js";
 import { redraw } from "./store.js";
 
-const IDS = { jobs: /^[0-9a-f]{8}$/, actors: /^[0-9a-f]{32}$/ };
+const IDS = new Map([["jobs", /^[0-9a-f]{8}$/], ["actors", /^[0-9a-f]{32}$/]]);
 /** A driver tells its submission a moment after it has joined, so a name may change. */
 const FRESH_MS = 30_000;
 const BATCH_MAX = 100;
@@ -12,7 +12,7 @@ const wanted = [];
 
 /** `{name, page, id}`: what to call a job or an actor, and where its page is. Undefined while that is unknown. */
 export function lookUp(page, id) {
-  if (!IDS[page]?.test(id)) return undefined;
+  if (!IDS.get(page)?.test(id)) return undefined;
   if (!known.has(id)) known.set(id, { askedMs: -Infinity });
   const entry = known.get(id);
   if (!document.hidden && performance.now() > entry.askedMs + FRESH_MS) {
